@@ -11,7 +11,7 @@ from pragmatic_ddd.errors import UnknownEventTypeError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app.durable.setup import DurableSetup
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.durable.timers import message_in
 from pragmatic_ddd_sqlalchemy.operations import DatabaseChecks, row_checks, timer_checks
 from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
@@ -37,7 +37,9 @@ class DecodingCheck:
 
     def problems(self) -> Iterator[Problem]:
         """Yield one problem for each event name, version and cause."""
-        read, table, durable = self.database.read, self.database.store.table, self.durable
+        read = self.database.read
+        table = self.database.store.table
+        durable = self.durable
         pages = read(row_checks.unsent_pages, table)
         timers = sum(read(timer_checks.count_timers, durable.timers)) if durable else 0
         self._total = sum(map(len, pages)) + timers
@@ -64,7 +66,7 @@ class DecodingCheck:
 
     def _timer_problems(self, durable: DurableSetup) -> Iterator[Problem]:
         counts: Counter[_Key] = Counter()
-        examples: dict[_Key, tuple[Row, Problem]] = {}
+        examples: dict[_Key, tuple[TimerRow, Problem]] = {}
         last = ""
         while rows := self.database.read(timer_checks.timers_after, durable.timers, last):
             for row in rows:
@@ -73,7 +75,8 @@ class DecodingCheck:
                     key: _Key = (problem,)
                 except Exception as error:  # noqa: BLE001  # reported; a serializer is user code
                     fix = _REGISTER if isinstance(error, UnknownEventTypeError) else _UPCAST
-                    problem, key = Problem(str(error), fix), _cause_of(error)
+                    problem = Problem(str(error), fix)
+                    key = _cause_of(error)
                 if problem is not None:
                     key += row["kind"], row["event_type"], row["event_version"]
                     counts[key] += 1
@@ -82,20 +85,26 @@ class DecodingCheck:
             self._advance(len(rows))
         for key, count in counts.most_common():
             row, problem = examples[key]
-            timers, example = timer_checks.describe(row, count), row["message_id"]
+            timers = timer_checks.describe(row, count)
+            example = row["message_id"]
             yield Problem(
                 f"cannot fire {timers}, such as {example}: {problem.problem}",
                 f"{problem.fix}, or drop each one, as in `pragmatic-ddd timers cancel {example}`",
                 problem.severity,
             )
 
-    def _undeclared(self, durable: DurableSetup, row: Row) -> Problem | None:
+    def _undeclared(self, durable: DurableSetup, row: TimerRow) -> Problem | None:
         """Return what the role that fires a timer lacks, or raise the error of decoding it."""
-        name, saga, timers = row["name"], row["aggregate_type"], durable.timers
+        name = row["name"]
+        saga = row["aggregate_type"]
+        timers = durable.timers
         if row["kind"] == TimerKind.EVENT:
             self.decode(message_in(row))
         elif row["kind"] == TimerKind.RECURRING:
-            is_owned = any(one.owns(timers, row["owner_key"]) for one in durable.recurring.values())
+            is_owned = any(
+                recurring_event.owns(timers, row["owner_key"])
+                for recurring_event in durable.recurring.values()
+            )
             if "relay" in self.database.roles and not is_owned:
                 problem = f"recurring event {name!r} is not declared with this event"
                 return warning(problem, "restore its app.recurring(...)")

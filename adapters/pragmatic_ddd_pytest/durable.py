@@ -40,7 +40,8 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_pytest.joining import handler_commits_rejected
 from pragmatic_ddd_pytest.rows import RecordedRows, Transactions
 from pragmatic_ddd_pytest.timers import ManualTimers
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_dicts
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
 from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
@@ -80,8 +81,11 @@ class DurableDeliveries:
 
     def __init__(self, wiring: Wiring, setup: DurableSetup, rows: RecordedRows) -> None:
         self.failures: list[FailedAttempt] = []
-        self._engine, self._setup, self._rows = wiring.engine, setup, rows
-        self._group, tables = f"pytest-{secrets.token_hex(8)}", setup.tables
+        self._engine = wiring.engine
+        self._setup = setup
+        self._rows = rows
+        self._group = f"pytest-{secrets.token_hex(8)}"
+        tables = setup.tables
         self._transactions = Transactions(rows, tables.subscriptions)
         self._store = SqlAlchemyDeliveryStore(self._transactions, tables, self._group, MAX_DELAY)
         self._clock = _ManualClock(tables.subscriptions, self._group)
@@ -110,13 +114,13 @@ class DurableDeliveries:
     def scheduled(self) -> list[DomainEvent]:
         """Return the events of the waiting timers."""
         self._rows.check_unlocked()
-        return [self._decode(one) for one in self._timers.scheduled()]
+        return [self._decode(message) for message in self._timers.scheduled()]
 
     def subscribe(self, context: HandlerContext, declared: Sequence[Subscription]) -> None:
         """Build the subscribers without using the database, or raise ``SubscriptionError``."""
         registry = SubscriberRegistry()
-        for one in declared:
-            one.register(registry, lambda _: None)
+        for subscription in declared:
+            subscription.register(registry, lambda _: None)
         registry.close()  # checks the dependencies
         handlers = DurableHandlers(
             context=context,
@@ -124,16 +128,16 @@ class DurableDeliveries:
             table=self._setup.tables.deliveries,
             complete=self._store.complete_in,
         )
-        self._subscribers = [self._for_test(one) for one in handlers.build(declared)]
+        self._subscribers = [self._for_test(subscriber) for subscriber in handlers.build(declared)]
         self._registrations = self._setup.registrations(declared)
 
     def store(self, events: Events) -> None:
         """Store events that were decoded from messages, ignoring duplicates."""
         if events and self._subscribers:
             self._register()
-            self._events |= {one.event_id: one for one in events}
+            self._events |= {event.event_id: event for event in events}
             messages = filter(None, map(origin_of, events))
-            self._store.store([ReceivedEvent(message=one) for one in messages])
+            self._store.store([ReceivedEvent(message=message) for message in messages])
 
     def run(self) -> None:
         """Handle all deliveries that are due."""
@@ -160,8 +164,10 @@ class DurableDeliveries:
 
     def take_error(self) -> Exception | None:
         """Return the first error since the last call. That of a single event takes precedence."""
-        errors, self._errors, self._batch_errors = self._errors + self._batch_errors, [], []
-        return next((one for one in errors if not isinstance(one, RetryLater)), None)
+        errors = self._errors + self._batch_errors
+        self._errors = []
+        self._batch_errors = []
+        return next((error for error in errors if not isinstance(error, RetryLater)), None)
 
     def steps(self, duration: dt.timedelta) -> Iterator[None]:
         """Move the clock forward, and yield whenever something becomes due."""
@@ -192,16 +198,24 @@ class DurableDeliveries:
 
     def replay(self, name: str) -> int:
         """Requeue a subscriber's dead letters, and return their number."""
-        if name not in (known := sorted(one.name for one in self._subscribers)):
+        if name not in (known := sorted(subscriber.name for subscriber in self._subscribers)):
             names = ", ".join(known) or "none"
             raise SubscriptionError(f"the application has no subscriber {name!r}; it has {names}")
         sql = SubscriberSql(self._setup.tables, self._group, name)
-        query = sql.select([DeliveryStatus.FAILED], *sql.tables.deliveries.c["id", "queue_key"])
+        query = sql.select(
+            [DeliveryStatus.FAILED], *sql.tables.deliveries.c[column_names(DeliveryReference)]
+        )
         changes = DeliveryChanges(self._transactions, sql)
         changes._subscriptions = self._clock  # noqa: SLF001
-        count = changes.replay(self._transactions.read(lambda it: as_dicts(it.execute(query))))
+        count = changes.replay(
+            self._transactions.read(
+                lambda connection: as_rows(DeliveryReference, connection.execute(query))
+            )
+        )
         self.failures = [
-            one for one in self.failures if one.subscriber != name or one.retry_in is not None
+            failure
+            for failure in self.failures
+            if failure.subscriber != name or failure.retry_in is not None
         ]
         return count
 
@@ -214,8 +228,8 @@ class DurableDeliveries:
             tables = self._setup.tables
             self._rows.clean_up(
                 [
-                    sa.delete(one).where(one.c.consumer_group == self._group)
-                    for one in tables.of_subscribers
+                    sa.delete(table).where(table.c.consumer_group == self._group)
+                    for table in tables.of_subscribers
                 ]
             )
 
@@ -227,12 +241,12 @@ class DurableDeliveries:
     def _for_test(self, subscriber: DurableSubscriber) -> DurableSubscriber:
         # Event names that share a handler must still do so, because they share batches.
         adapted = {
-            one: attrs.evolve(one, call=functools.partial(self._call, one))
-            for one in subscriber.handlers.values()
+            handler: attrs.evolve(handler, call=functools.partial(self._call, handler))
+            for handler in subscriber.handlers.values()
         }
         return attrs.evolve(
             subscriber,
-            handlers={name: adapted[one] for name, one in subscriber.handlers.items()},
+            handlers={name: adapted[handler] for name, handler in subscriber.handlers.items()},
             concurrency=MAX_BATCH_SIZE,  # so that a claim covers all due queues
             workers=ThreadWorkers(),  # none is started, and blocking calls stay in this thread
         )
@@ -251,7 +265,7 @@ class DurableDeliveries:
         (claim,) = self._store.claim([subscriber.request(MAX_BATCH_SIZE)])
         if not claim.queues:
             return claim.next_in == dt.timedelta()
-        while ready := [one for one in claim.queues if one.may_continue]:
+        while ready := [queue for queue in claim.queues if queue.may_continue]:
             buffer = ClaimBuffer(subscriber)  # a new one, because its contents expire in real time
             buffer.add(ready)
             if (batch := buffer.take()) and self._processor.process(subscriber, batch):
@@ -260,10 +274,12 @@ class DurableDeliveries:
         return True
 
     def _record(self, item: Item, error: Exception) -> None:
-        result, message = item.queue.result, item.delivery.message
+        result = item.queue.result
+        message = item.delivery.message
         event = self._events.get(message.message_id) or self._decode(message)  # a saga's timer
         retry_in = result.retry_in if result and result.status is DeliveryStatus.RETRYING else None
-        name, attempt = item.queue.subscriber, item.delivery.attempts + 1
+        name = item.queue.subscriber
+        attempt = item.delivery.attempts + 1
         if result and not result.counted:
             self._postponed.add(name)
         self.failures.append(
@@ -280,13 +296,14 @@ class DurableDeliveries:
 
     def _next_due(self, connection: sa.Connection) -> dt.datetime | None:
         """Not ``Claim.next_in``, which includes the polling of a subscriber with dependencies."""
-        group, columns = self._clock.read(connection), self._setup.tables.deliveries.c
+        group = self._clock.read(connection)
+        columns = self._setup.tables.deliveries.c
         query = sa.select(columns.due_at).where(
             columns.status.in_([DeliveryStatus.PENDING.value, DeliveryStatus.RETRYING.value]),
             columns.consumer_group == self._group,
         )
         times = [*map(utc, connection.scalars(query)), *map(group.probe_at, group.subscribers)]
-        return min((one for one in times if one and one > group.now), default=None)
+        return min((moment for moment in times if moment and moment > group.now), default=None)
 
 
 class _ManualClock(SubscriptionRows):

@@ -12,8 +12,8 @@ from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange, TimerKind
 from pragmatic_ddd_app.durable.setup import DurableSetup
 from pragmatic_ddd_pytest.rows import RecordedRows, Transactions
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_dicts
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows
+from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.timers import message_in
 from pragmatic_ddd_sqlalchemy.rows import utc
@@ -25,9 +25,12 @@ class ManualTimers:
     def __init__(
         self, setup: DurableSetup, rows: RecordedRows, now: Callable[[], dt.datetime]
     ) -> None:
-        self._setup, self._rows, self._table = setup, rows, setup.tables.timers
+        self._setup = setup
+        self._rows = rows
+        self._table = setup.tables.timers
         self._transactions = Transactions(rows, self._table)
-        self._now, self._started_at = now, now()
+        self._now = now
+        self._started_at = now()
         self._real_apply = setup.timers.apply
         self._is_used = False
         self._shifted: dict[dt.datetime, dt.datetime] = {}  # so that equal times stay equal
@@ -40,7 +43,9 @@ class ManualTimers:
             yield
         if self._is_used:
             tables = self._table, timers.tables.sagas
-            self._rows.clean_up([sa.delete(one).filter_by(outbox=outbox) for one in tables])
+            self._rows.clean_up(
+                [sa.delete(defined_table).filter_by(outbox=outbox) for defined_table in tables]
+            )
 
     def register_recurring(self) -> None:
         """Create the missing timers of recurring events. Call it before the clock moves."""
@@ -54,15 +59,16 @@ class ManualTimers:
 
     def next_due(self) -> dt.datetime | None:
         """Return when the first timer fires."""
-        return next((utc(row["fire_at"]) for row in self._waiting(limit=1)), None)
+        return next((utc(row["fire_at"]) for row in self._waiting(limit=1) if row["fire_at"]), None)
 
     def fire(self, deliveries: SqlAlchemyDeliveryStore) -> None:
         """Fire the first timer, which must be due, and the due ones of its kind."""
         __tracebackhide__ = True
         (first,) = self._waiting(limit=1)
         fire = self._setup.firing({"relay", "consume"}, deliveries).fire
-        taken = self._transactions.write(functools.partial(fire, kind=TimerKind(first["kind"])))
-        if failed := [row["message_id"] for row in taken or [first] if "lateness" not in row]:
+        result = self._transactions.write(functools.partial(fire, kind=TimerKind(first["kind"])))
+        failed = result.failed if result else [first["message_id"]]
+        if failed:
             (row,) = self._waiting(self._table.c.message_id == failed[0])
             reason = row["last_error"] or (
                 f"an open transaction has locked it, or {row['event_type']} is missing from "
@@ -73,7 +79,7 @@ class ManualTimers:
                 f"fire: {reason}"
             )
 
-    def _waiting(self, *where: sa.ColumnElement[bool], limit: int | None = None) -> list[Row]:
+    def _waiting(self, *where: sa.ColumnElement[bool], limit: int | None = None) -> list[TimerRow]:
         if not self._is_used:
             return []
         columns = self._table.c
@@ -81,7 +87,9 @@ class ManualTimers:
             columns.outbox == self._setup.timers.outbox, columns.fire_at.is_not(None), *where
         )
         query = query.order_by(columns.fire_at, columns.message_id).limit(limit)
-        return self._transactions.read(lambda it: as_dicts(it.execute(query)))
+        return self._transactions.read(
+            lambda connection: as_rows(TimerRow, connection.execute(query))
+        )
 
     def _clock(self, _: dt.datetime) -> dt.datetime:
         self._is_used = True  # every write reads the clock first
@@ -95,14 +103,15 @@ class ManualTimers:
         Otherwise ``advance(delay)`` would stop just short of ``datetime.now(UTC) + delay``. The
         microseconds identify a fixed date and a time from the test's clock, which stay exact.
         """
-        now, real = self._now(), dt.datetime.now(dt.UTC)
+        now = self._now()
+        real = dt.datetime.now(dt.UTC)
         elapsed = max(real - (now if real >= now else self._started_at), dt.timedelta())
         exact = 0, dt.time.max.microsecond, now.microsecond, self._started_at.microsecond
         due_in = self._real_apply(connection, changes)
-        for one in changes:
-            at = one.due
-            if one.message and isinstance(at, dt.datetime) and at.microsecond not in exact:
-                update = sa.update(self._table).filter_by(message_id=one.message.message_id)
+        for change in changes:
+            at = change.due
+            if change.message and isinstance(at, dt.datetime) and at.microsecond not in exact:
+                update = sa.update(self._table).filter_by(message_id=change.message.message_id)
                 shifted = self._shifted.setdefault(at, utc(at) - elapsed)
                 connection.execute(update.values(fire_at=max(now, shifted)))
         return due_in

@@ -19,7 +19,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import time_text
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.rows import utc
 
@@ -93,9 +93,14 @@ class RecurringEvent:
                 former := timers.lock(connection, self.key_in(timers, alias), self.name)
             ) is not None:
                 timers.delete(connection, [former])
-                for column in ("created_at", "due_at", "fire_at"):
-                    former[column] = time_text(connection, utc(former[column]))
-                moved = former | key | {"event_type": self.event_type}
+                moved = {
+                    **former,
+                    **key,
+                    "event_type": self.event_type,
+                    "created_at": time_text(connection, utc(former["created_at"])),
+                    "due_at": time_text(connection, utc(former["due_at"])),
+                    "fire_at": time_text(connection, utc(former["fire_at"] or former["due_at"])),
+                }
                 timers.put(connection, [moved], replace=False)
         row = timers.lock(connection, **key)
         if row is not None and (row["cron"], row["timezone"]) == (self.cron, self.timezone):
@@ -119,9 +124,9 @@ class RecurringEvent:
         # Another process may have created and fired it since the query.
         timers.put(connection, [key | values | {"due_at": due, "fire_at": due}], replace=bool(row))
 
-    def tick(self, row: Row, now: dt.datetime) -> tuple[OutboxMessage, dt.datetime]:
+    def tick(self, row: TimerRow, now: dt.datetime) -> tuple[OutboxMessage, dt.datetime]:
         """See ``IRecurringEvent``. The row has the schedule of the process that started last."""
-        due, schedule = utc(row["due_at"]), (row["cron"], row["timezone"])
+        due, schedule = utc(row["due_at"]), (row["cron"] or "", row["timezone"] or "")
         if due > now:  # an operator has fired it
             return self._message(now), due
         if self.missed == "latest" and (latest := _latest_tick(schedule, due, now)) > due:

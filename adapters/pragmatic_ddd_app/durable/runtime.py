@@ -40,7 +40,8 @@ class DurableRuntime:
         *,
         transactions: ITransactions,
     ) -> None:
-        messaging, config = wiring.messaging, setup.config
+        messaging = wiring.messaging
+        config = setup.config
         self.store = SqlAlchemyDeliveryStore(transactions, setup.tables, group, config.lease)
         self._registrations = setup.registrations(subscriptions.declared)
         self.manager = _storing_manager(wiring, Intake(self.store, self._wake))

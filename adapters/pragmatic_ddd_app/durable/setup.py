@@ -34,7 +34,9 @@ class DurableSetup:
     """
 
     def __init__(self, wiring: Wiring, timers: TimerRows) -> None:
-        self.timers, self.tables, self._wiring = timers, timers.tables, wiring
+        self.timers = timers
+        self.tables = timers.tables
+        self._wiring = wiring
         self.recurring: dict[str, RecurringEvent] = {}
         self._messaging = messaging = wiring.messaging
         if messaging.is_custom and not offers(messaging.inspected, IStoresMessages):
@@ -54,12 +56,19 @@ class DurableSetup:
         """Raise ``SubscriptionError`` if a subscriber cannot be durable."""
         problem = _key_problem("the name", new.name)
         for name in ("concurrency", "ordered"):
-            values = {getattr(one.options, name) for one in declared if one.name == new.name}
+            values = {
+                getattr(subscription.options, name)
+                for subscription in declared
+                if subscription.name == new.name
+            }
             if values - {getattr(new.options, name)}:
                 problem = f"handlers with one name share their queues: give them the same {name}"
         if new.delivery is Delivery.DELAYED and not self._delay(new):
             problem = "with durable=True, replace delivery=DELAYED with delay=timedelta(...)"
-        if any(one.name == new.name and one.saga is not new.saga for one in declared):
+        if any(
+            subscription.name == new.name and subscription.saga is not new.saga
+            for subscription in declared
+        ):
             problem = "a saga shares its name with no other saga or subscriber: declare it once"
         if problem:
             raise SubscriptionError(f"subscriber {new.name!r}: {problem}")
@@ -67,7 +76,8 @@ class DurableSetup:
     def saga_subscriptions(self, declared: SagaDeclaration) -> list[Subscription]:
         """Return the subscriptions of a saga, or raise ``SubscriptionError``."""
         declared.check_mapping()
-        events, wiring = self._messaging.events, self._wiring
+        events = self._messaging.events
+        wiring = self._wiring
         handler = SagaHandler(
             saga=declared.saga,
             steps={event.event_type: step for event, step in declared.steps(events).items()},
@@ -77,8 +87,8 @@ class DurableSetup:
             metrics=self._messaging.metrics,
         )
         found = list(declared.subscriptions(handler, events, is_async=bool(wiring.async_engine)))
-        for one in found:
-            one.check()
+        for subscription in found:
+            subscription.check()
         self.timers.timeouts.setdefault(declared.saga.aggregate_name, handler.steps)
         return found
 
@@ -106,29 +116,35 @@ class DurableSetup:
         firing = TimerFiring(timers=self.timers, decode=self._wiring.outbox.encoding.decode)
         if "relay" in roles:
             events = self._messaging.events
-            firing.event_types = [it for e in events for it in (e.event_type, *e.event_aliases)]
-            firing.recurring = {one.key_in(self.timers): one for one in self.recurring.values()}
+            firing.event_types = [
+                name for event in events for name in (event.event_type, *event.event_aliases)
+            ]
+            firing.recurring = {
+                recurring_event.key_in(self.timers): recurring_event
+                for recurring_event in self.recurring.values()
+            }
         if "consume" in roles and deliveries is not None:
-            firing.sagas, firing.deliveries = list(self.timers.timeouts), deliveries
+            firing.sagas = list(self.timers.timeouts)
+            firing.deliveries = deliveries
         return firing
 
     def registrations(self, subscriptions: Sequence[Subscription]) -> list[Registration]:
         """Return the rows of the subscriptions table."""
         return [
             Registration(
-                subscriber=one.name,
+                subscriber=subscription.name,
                 event_type=name,
-                delay=self._delay(one),
-                is_ordered=one.options.ordered,
-                depends_on=tuple(one.depends_on),
+                delay=self._delay(subscription),
+                is_ordered=subscription.options.ordered,
+                depends_on=tuple(subscription.depends_on),
             )
-            for one in subscriptions
-            for name in sorted(subscribed_names([one]))
+            for subscription in subscriptions
+            for name in sorted(subscribed_names([subscription]))
         ]
 
-    def _delay(self, one: Subscription) -> dt.timedelta:
-        delay = one.options.delay
-        if delay is None and one.delivery is Delivery.DELAYED:
+    def _delay(self, subscription: Subscription) -> dt.timedelta:
+        delay = subscription.options.delay
+        if delay is None and subscription.delivery is Delivery.DELAYED:
             delay = getattr(self._messaging.config, "delay", None)
         return delay if isinstance(delay, dt.timedelta) else dt.timedelta()
 

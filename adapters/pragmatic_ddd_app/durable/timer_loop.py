@@ -49,13 +49,18 @@ class TimerLoop:
         on_fired: Callable[[TimerKind], None],
     ) -> None:
         self.activity = object()
-        self._firing, self._timers, self._transactions = firing, firing.timers, transactions
-        self._config, self._metrics, self._on_fired = config, metrics, on_fired
+        self._firing = firing
+        self._timers = firing.timers
+        self._transactions = transactions
+        self._config = config
+        self._metrics = metrics
+        self._on_fired = on_fired
         self._backlog = TimerBacklog()
         self._failing_since: float | None = None
         self._created_at = time.monotonic()
         self._log_at: dict[str, float] = {}
-        self._is_stopping, self._wake_up = False, WakeUp()
+        self._is_stopping = False
+        self._wake_up = WakeUp()
         self._thread = JoinableThread("durable-timers", self._run)
 
     def start(self) -> None:
@@ -115,7 +120,7 @@ class TimerLoop:
     def _next_due(self, within: dt.timedelta) -> dict[TimerKind, dt.timedelta]:
         if not (self._firing.event_types or self._firing.sagas):
             return {}
-        return self._transactions.read(lambda it: self._firing.next_due(it, within))
+        return self._transactions.read(lambda connection: self._firing.next_due(connection, within))
 
     def _fire(self) -> float:
         waits = [self._config.poll_interval.total_seconds()]
@@ -127,18 +132,19 @@ class TimerLoop:
                 waits.append(_RETRY_SECONDS / 2)
                 continue
             self.activity = object()
-            rows = self._transactions.write(functools.partial(self._firing.fire, kind=kind))
-            waits.append(0.0 if rows else _LOCKED_SECONDS)
-            if fired := [row for row in rows if "lateness" in row]:
+            result = self._transactions.write(functools.partial(self._firing.fire, kind=kind))
+            waits.append(0.0 if result else _LOCKED_SECONDS)
+            if result.fired:
                 self._on_fired(kind)
-            for row in fired:
-                report_timer_fired(self._metrics, kind, row["event_type"], row["lateness"])
+            for timer in result.fired:
+                report_timer_fired(self._metrics, kind, timer.event_type, timer.lateness)
         self._failing_since = None
         return min(waits)
 
     def _is_catching_up(self) -> bool:
         """Return whether a relay has events from before its start, which may have been in time."""
-        uptime, outbox = time.monotonic() - self._created_at, self._timers.store.table.c
+        uptime = time.monotonic() - self._created_at
+        outbox = self._timers.store.table.c
         if not self._firing.event_types or uptime > _CATCH_UP_SECONDS:
             return False
 
@@ -154,11 +160,15 @@ class TimerLoop:
         return self._transactions.read(find)
 
     def _measure(self) -> float:
-        started, timers, names = time.monotonic(), self._timers, self._firing.sagas
+        started = time.monotonic()
+        timers = self._timers
+        names = self._firing.sagas
         self._backlog, sagas = self._transactions.read(
-            lambda it: (
-                timers.backlog(it),
-                timers.sagas.backlogs(it, timers.outbox, names, timers.database_time(it))
+            lambda connection: (
+                timers.backlog(connection),
+                timers.sagas.backlogs(
+                    connection, timers.outbox, names, timers.database_time(connection)
+                )
                 if names
                 else [],
             )
@@ -168,12 +178,15 @@ class TimerLoop:
             _logger.warning(
                 "%d timer(s) are overdue by up to %.0f s. A timer waits for a process that knows "
                 "its event, saga or recurring event: run pragmatic-ddd doctor",
-                *(self._backlog.overdue, self._backlog.oldest_overdue_age.total_seconds()),
+                self._backlog.overdue,
+                self._backlog.oldest_overdue_age.total_seconds(),
             )
         return max(_MEASURE_SECONDS, (time.monotonic() - started) * _MEASURE_REST)
 
     def _purge(self) -> float:
-        started, timers, names = time.monotonic(), self._timers, self._firing.sagas
+        started = time.monotonic()
+        timers = self._timers
+        names = self._firing.sagas
         deleted = len(names) and self._transactions.write(
             lambda connection: timers.sagas.purge(
                 connection,

@@ -5,7 +5,7 @@ The rows are passed as one JSON parameter, so a statement's text does not depend
 
 import datetime as dt
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Generic, TypeVar, cast
 
 import attrs
 import sqlalchemy as sa
@@ -15,6 +15,7 @@ from pragmatic_ddd_sqlalchemy.rows import batches
 from pragmatic_ddd_sqlalchemy.tables import dialect_named
 
 Values = Mapping[str, Any]
+RowT = TypeVar("RowT", bound=Mapping[str, object])
 
 _KINDS = ("postgresql", "mysql", "sqlite")
 # MySQL cannot lock a JSON_TABLE and needs OF. MariaDB lacks OF and ignores this comment.
@@ -28,17 +29,26 @@ def time_text(connection: sa.Connection, moment: dt.datetime) -> str:
 
 
 @attrs.frozen
+class BatchQuery(Generic[RowT]):
+    """A query that takes a list of keys."""
+
+    sql: TableSql
+    row_type: type[RowT]
+
+    def fetch(self, connection: sa.Connection, keys: Sequence[Values]) -> list[RowT]:
+        """Return the matching rows, in any order."""
+        found: list[RowT] = []
+        for batch in batches(keys):
+            result = self.sql.on(connection).execute(connection, {"batch": batch})
+            found += as_rows(self.row_type, result)
+        return found
+
+
+@attrs.frozen
 class BatchStatement:
     """A statement that takes a list of rows."""
 
     sql: TableSql
-
-    def fetch(self, connection: sa.Connection, rows: Sequence[Values]) -> list[dict[str, Any]]:
-        """Return the matching rows, in any order."""
-        found: list[dict[str, Any]] = []
-        for batch in batches(rows):
-            found += as_dicts(self.sql.on(connection).execute(connection, {"batch": batch}))
-        return found
 
     def execute(self, connection: sa.Connection, rows: Sequence[Values]) -> None:
         """Apply the statement to each row."""
@@ -56,6 +66,16 @@ def as_dicts(result: "sa.CursorResult[*tuple[Any, ...]]") -> list[dict[str, Any]
     return [dict(zip(names, row, strict=True)) for row in result.all()]
 
 
+def as_rows(_row_type: type[RowT], result: "sa.CursorResult[*tuple[Any, ...]]") -> list[RowT]:
+    """Return the rows of a result whose columns are the keys of a ``TypedDict``."""
+    return cast("list[RowT]", as_dicts(result))
+
+
+def column_names(row_type: type[RowT]) -> tuple[str, ...]:
+    """Return the keys of a ``TypedDict``, including the inherited ones."""
+    return tuple(row_type.__annotations__)
+
+
 @attrs.frozen
 class BatchSql:
     """Builds the statements for one table, whose alias is ``t``. Names are separated by spaces."""
@@ -63,17 +83,19 @@ class BatchSql:
     table: sa.Table
 
     def select(
-        self, columns: str, *, by: str, index: str = "", skip_locked: bool = False
-    ) -> BatchStatement:
-        """Select rows by the primary key or an index. With ``skip_locked``, lock them."""
-        listed = ", ".join(f"t.{name}" for name in columns.split())
-        return self._statement(
-            {
-                kind: f"SELECT {listed} FROM {self._join(kind, by, by, index)} "
-                + _skip_locked(kind) * skip_locked
-                for kind in _KINDS
-            }
-        )
+        self, row_type: type[RowT], *, by: str, index: str = "", skip_locked: bool = False
+    ) -> BatchQuery[RowT]:
+        """Select the columns of a ``TypedDict`` by the primary key or an index.
+
+        With ``skip_locked``, lock the rows.
+        """
+        listed = ", ".join(f"t.{name}" for name in column_names(row_type))
+        texts = {
+            kind: f"SELECT {listed} FROM {self._join(kind, by, by, index)} "
+            + (_skip_locked(kind) if skip_locked else "")
+            for kind in _KINDS
+        }
+        return BatchQuery(TableSql(self.table, texts), row_type)
 
     def query(self, text: str, index: str) -> TableSql:
         """Return a plain statement, with ``{indexed}`` for the table and ``{skip_locked}``."""
@@ -88,12 +110,14 @@ class BatchSql:
     def insert(self, columns: str, *, or_add_to: str = "", or_replace: str = "") -> BatchStatement:
         """Insert rows in order. If a key exists, lock its row and increase or replace columns."""
         names = columns.split()
-        listed, values = ", ".join(names), ", ".join(f":{name}" for name in names)
+        listed = ", ".join(names)
+        values = ", ".join(f":{name}" for name in names)
         changes = [f"{name} = {{old}}.{name} + {{new}}.{name}" for name in or_add_to.split()]
         changes += [f"{name} = {{new}}.{name}" for name in or_replace.split()]
         conflict = duplicate = ""
         if changes:
-            key, change = ", ".join(self._key.split()), ", ".join(changes).format
+            key = ", ".join(self._key.split())
+            change = ", ".join(changes).format
             conflict = f"ON CONFLICT ({key}) DO UPDATE SET {change(old='t', new='excluded')}"
             # Not VALUES(), for which MySQL sends a deprecation warning.
             duplicate = "ON DUPLICATE KEY UPDATE " + change(old="{table}", new="b")
@@ -161,7 +185,7 @@ class BatchSql:
         }[kind]
         dialect = dialect_named(kind)
         types = {name: self.table.c[name].type.compile(dialect) for name in columns.split()}
-        return source.format(", ".join(column.format(*each) for each in types.items()))
+        return source.format(", ".join(column.format(*definition) for definition in types.items()))
 
 
 def _joined(columns: str) -> str:

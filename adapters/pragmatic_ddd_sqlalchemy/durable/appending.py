@@ -8,7 +8,7 @@ lock, violates the unique key, and starts again without the events that the firs
 import datetime as dt
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import TypedDict, cast
 
 import attrs
 import sqlalchemy as sa
@@ -18,7 +18,8 @@ from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
 from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names, time_text
+from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryMessage, QueueKey
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
@@ -26,16 +27,45 @@ from pragmatic_ddd_sqlalchemy.rows import row_of
 
 _logger = logging.getLogger(__name__)
 
-_NEW = {
-    "status": DeliveryStatus.PENDING.value,
-    **dict.fromkeys(("attempts", "failures", "takeovers", "is_started"), 0),
-}
-_COPIED_TO_QUEUE = ("queue_key", "consumer_group", "subscriber", "event_type", "due_at")
 # Below the length at which a batch is split, which would encode it again.
 _CHUNK_CHARACTERS = 200_000
 _ROW_CHARACTERS = 700
 
-_Row = dict[str, Any]
+
+class _StoredDelivery(TypedDict):
+    message_id: str
+    consumer_group: str
+    subscriber: str
+
+
+class _QueueTail(QueueKey):
+    tail: int
+
+
+class _NewQueue(QueueKey):
+    consumer_group: str
+    subscriber: str
+    event_type: str
+    due_at: str
+    head: int
+    tail: int
+    claimed: int
+
+
+class _NewDelivery(DeliveryMessage):
+    consumer_group: str
+    subscriber: str
+    topic: str
+    queue_key: str
+    seq: int
+    status: str
+    attempts: int
+    failures: int
+    takeovers: int
+    is_started: int
+    created_at: str
+    due_at: str
+    status_at: str
 
 
 class Appender:
@@ -43,31 +73,28 @@ class Appender:
 
     def __init__(self, tables: DurableTables) -> None:
         self._table = tables.deliveries
-        queues, deliveries = BatchSql(tables.queues), BatchSql(tables.deliveries)
-        self._stored = deliveries.select(
-            "message_id consumer_group subscriber", by="message_id", index=MESSAGE_INDEX
-        )
-        self._reserve = queues.insert(
-            " ".join([*_COPIED_TO_QUEUE, "head", "tail", "claimed"]), or_add_to="tail"
-        )
-        self._tails = queues.select("queue_key tail", by="queue_key")
-        omitted = ("id", "last_error", "traceback", "saga_key")
-        self._insert = deliveries.insert(
-            " ".join(one.name for one in tables.deliveries.c if one.name not in omitted)
-        )
+        queues = BatchSql(tables.queues)
+        deliveries = BatchSql(tables.deliveries)
+        self._stored = deliveries.select(_StoredDelivery, by="message_id", index=MESSAGE_INDEX)
+        self._reserve = queues.insert(" ".join(column_names(_NewQueue)), or_add_to="tail")
+        self._tails = queues.select(_QueueTail, by="queue_key")
+        self._insert = deliveries.insert(" ".join(column_names(_NewDelivery)))
 
     def append(
         self, connection: sa.Connection, group: Group, events: Sequence[ReceivedEvent]
     ) -> dict[str, list[str]]:
         """See ``IDeliveryStore.store``. A concurrent duplicate raises ``IntegrityError``."""
-        names = {one.message.event_type for one in events}
+        names = {event.message.event_type for event in events}
         registered = {name: found for name in names if (found := group.registrations(name))}
-        wanted = [one for one in events if one.message.event_type in registered]
+        wanted = [event for event in events if event.message.event_type in registered]
         rows = list(self._new_rows(connection, group, wanted, registered))
         self._number(connection, rows)
         for chunk in _chunks(rows):
             self._insert.execute(connection, chunk)
-        return {name: [one.subscriber for one in found] for name, found in registered.items()}
+        return {
+            name: [registration.subscriber for registration in registrations]
+            for name, registrations in registered.items()
+        }
 
     def _new_rows(
         self,
@@ -75,42 +102,52 @@ class Appender:
         group: Group,
         events: Sequence[ReceivedEvent],
         registered: Mapping[str, Sequence[Registration]],
-    ) -> Iterator[_Row]:
-        columns = [_columns_of(connection, one.message) for one in events]
+    ) -> Iterator[_NewDelivery]:
+        columns = [_columns_of(connection, event.message) for event in events]
         stored: dict[str, set[str]] = {}
-        ids = [{"message_id": one.message.message_id} for one in events]
+        ids = [{"message_id": event.message.message_id} for event in events]
         for found in self._stored.fetch(connection, ids):
             if found["consumer_group"] == group.name:
                 stored.setdefault(found["message_id"], set()).add(found["subscriber"])
         now = time_text(connection, group.now)
-        shared = _NEW | {"consumer_group": group.name, "created_at": now, "status_at": now}
         for index, (event, values) in enumerate(zip(events, columns, strict=True)):
-            message, addressee = event.message, event.addressee
+            message = event.message
+            addressee = event.addressee
             is_repeated = message.message_id in stored and addressee.subscriber is None
             known = stored.setdefault(message.message_id, set())
             # Distinct times make claims follow the order of arrival.
             arrived_at = group.now - dt.timedelta(microseconds=len(events) - index)
-            for one in _addressed(registered[message.event_type], addressee):
-                key = _queue_key(group.name, one, message)
-                if one.subscriber in known or (
-                    is_repeated and self._is_overtaken(connection, key, message, one)
+            for registration in _addressed(registered[message.event_type], addressee):
+                subscriber = registration.subscriber
+                key = _queue_key(group.name, registration, message)
+                if subscriber in known or (
+                    is_repeated and self._is_overtaken(connection, key, message, subscriber)
                 ):
                     continue
-                known.add(one.subscriber)
+                known.add(subscriber)
                 # The broker has already delayed a copy from before the switch to durable=True.
-                has_waited = addressee.consumer_group and addressee.subscriber == one.subscriber
-                due_at = group.now + one.delay if one.delay and not has_waited else arrived_at
+                has_waited = addressee.consumer_group and addressee.subscriber == subscriber
+                is_delayed = registration.delay and not has_waited
+                due_at = group.now + registration.delay if is_delayed else arrived_at
                 yield {
                     **values,
-                    **shared,
-                    "subscriber": one.subscriber,
+                    "consumer_group": group.name,
+                    "subscriber": subscriber,
                     "topic": event.topic,
                     "queue_key": key,
+                    "seq": 0,  # set once its queue is locked
+                    "status": DeliveryStatus.PENDING.value,
+                    "attempts": 0,
+                    "failures": 0,
+                    "takeovers": 0,
+                    "is_started": 0,
+                    "created_at": now,
                     "due_at": time_text(connection, due_at),
+                    "status_at": now,
                 }
 
     def _is_overtaken(
-        self, connection: sa.Connection, key: str, message: OutboxMessage, one: Registration
+        self, connection: sa.Connection, key: str, message: OutboxMessage, subscriber: str
     ) -> bool:
         """Return whether a new subscriber already has a later event than this redelivered one."""
         if message.aggregate_version is None:
@@ -124,26 +161,40 @@ class Appender:
         _logger.warning(
             "event %s first arrived before subscriber %r existed, which already has later events "
             "of its aggregate; this copy is ignored",
-            *(message.message_id, one.subscriber),
+            message.message_id,
+            subscriber,
         )
         return True
 
-    def _number(self, connection: sa.Connection, rows: Sequence[_Row]) -> None:
+    def _number(self, connection: sa.Connection, rows: Sequence[_NewDelivery]) -> None:
         """Lock the queues, and set each row's ``seq``."""
-        queues: dict[str, _Row] = {}
+        queues: dict[str, _NewQueue] = {}
         for row in rows:
-            if (queue := queues.get(row["queue_key"])) is None:
-                queue = queues[row["queue_key"]] = {name: row[name] for name in _COPIED_TO_QUEUE}
-                queue.update(head=0, tail=0, claimed=0)
-            queue["tail"] += 1
+            if row["queue_key"] not in queues:
+                queues[row["queue_key"]] = _empty_queue(row)
+            queues[row["queue_key"]]["tail"] += 1
         self._reserve.execute(connection, [queues[key] for key in sorted(queues)])
-        found = self._tails.fetch(connection, [{"queue_key": key} for key in queues])
-        tails = {one["queue_key"]: one["tail"] for one in found}
+        found = self._tails.fetch(connection, [QueueKey(queue_key=key) for key in queues])
+        tails = {queue["queue_key"]: queue["tail"] for queue in found}
         for row in reversed(rows):
-            row["seq"] = tails[row["queue_key"]] = tails[row["queue_key"]] - 1
+            tails[row["queue_key"]] -= 1
+            row["seq"] = tails[row["queue_key"]]
 
 
-def _columns_of(connection: sa.Connection, message: OutboxMessage) -> _Row:
+def _empty_queue(first: _NewDelivery) -> _NewQueue:
+    return _NewQueue(
+        queue_key=first["queue_key"],
+        consumer_group=first["consumer_group"],
+        subscriber=first["subscriber"],
+        event_type=first["event_type"],
+        due_at=first["due_at"],
+        head=0,
+        tail=0,
+        claimed=0,
+    )
+
+
+def _columns_of(connection: sa.Connection, message: OutboxMessage) -> DeliveryMessage:
     try:
         if message.aggregate_type:
             row = row_of(message)
@@ -152,7 +203,7 @@ def _columns_of(connection: sa.Connection, message: OutboxMessage) -> _Row:
         check_packet_size(connection, [row])
     except RefusedByDatabaseError as error:
         raise EventDeserializationError(message.event_type, "", str(error)) from error
-    return row
+    return cast("DeliveryMessage", row)
 
 
 def _addressed(registered: Sequence[Registration], addressee: Addressee) -> Sequence[Registration]:
@@ -160,21 +211,27 @@ def _addressed(registered: Sequence[Registration], addressee: Addressee) -> Sequ
         return registered
     names = {addressee.subscriber}
     for _ in () if addressee.only_this else registered:  # one level of dependents each time
-        names |= {one.subscriber for one in registered if not names.isdisjoint(one.depends_on)}
-    return [one for one in registered if one.subscriber in names]
+        names |= {
+            registration.subscriber
+            for registration in registered
+            if not names.isdisjoint(registration.depends_on)
+        }
+    return [registration for registration in registered if registration.subscriber in names]
 
 
-def _queue_key(group: str, one: Registration, message: OutboxMessage) -> str:
-    scope = message.aggregate if one.is_ordered else (message.message_id,)
-    return hashed_key(group, one.subscriber, *scope)
+def _queue_key(group: str, registration: Registration, message: OutboxMessage) -> str:
+    scope = message.aggregate if registration.is_ordered else (message.message_id,)
+    return hashed_key(group, registration.subscriber, *scope)
 
 
-def _chunks(rows: Sequence[_Row]) -> Iterator[Sequence[_Row]]:
-    start = size = 0
+def _chunks(rows: Sequence[_NewDelivery]) -> Iterator[Sequence[_NewDelivery]]:
+    start = 0
+    size = 0
     for index, row in enumerate(rows):
-        length = len(row["payload"]) + len(row["headers"]) + _ROW_CHARACTERS
+        length = len(row["payload"] or "") + len(row["headers"] or "") + _ROW_CHARACTERS
         if size and size + length > _CHUNK_CHARACTERS:
             yield rows[start:index]
-            start, size = index, 0
+            start = index
+            size = 0
         size += length
     yield rows[start:]

@@ -13,6 +13,7 @@ import logging
 import math
 import secrets
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import attrs
 import sqlalchemy as sa
@@ -25,16 +26,23 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryStatus,
 )
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
-from pragmatic_ddd_sqlalchemy.durable.queues import QUEUE_COLUMNS, QueueRows, Row
+from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    ClaimRow,
+    DeliveryReference,
+    QueuePosition,
+    QueueRow,
+    claimed_positions,
+    delivered_message,
+)
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import DUE_INDEX, QUEUE_INDEX, DurableTables
-from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, message_of, utc
+from pragmatic_ddd_sqlalchemy.rows import utc
 
 _logger = logging.getLogger(__name__)
 
-_MESSAGE_COLUMNS = CLAIMED_COLUMNS[CLAIMED_COLUMNS.index("message_id") :]
 _QUEUES_PER_WORKER = 4
 _LOCKED_WAIT = dt.timedelta(milliseconds=50)
 # A dependency wakes its dependents. They also check by themselves, in case it crashed in between.
@@ -43,12 +51,18 @@ _MAX_DEPENDENCY_WAIT = dt.timedelta(minutes=5)
 
 _OF_SUBSCRIBER = """FROM {indexed}
 WHERE consumer_group = :group AND subscriber = :subscriber AND event_type IN ({names})"""
-_LOCK_DUE = f"""SELECT {", ".join(QUEUE_COLUMNS.split())} {_OF_SUBSCRIBER} AND due_at <= :until
+_LOCK_DUE = f"""SELECT {", ".join(column_names(QueueRow))} {_OF_SUBSCRIBER} AND due_at <= :until
 ORDER BY due_at LIMIT :limit {{skip_locked}}"""
 _NEXT_DUE = f"SELECT due_at {_OF_SUBSCRIBER} AND due_at IS NOT NULL ORDER BY due_at LIMIT 1"
 _ANY_RUNNING = f"SELECT 1 {_OF_SUBSCRIBER} AND due_at > :until AND claimed > 0 LIMIT 1"
 _ANY_WORK = f"""SELECT 1 {_OF_SUBSCRIBER}
 AND due_at IS NOT NULL AND (claimed > 0 OR due_at <= :until) LIMIT 1"""
+
+
+class _ExpiredDelivery(DeliveryReference):
+    seq: int | None
+    takeovers: int
+    is_started: int
 
 
 class Claimer:
@@ -62,19 +76,17 @@ class Claimer:
         lease: dt.timedelta,
         outages: Outages,
     ) -> None:
-        self._subscriptions, self._queues = subscriptions, queues
-        self._lease, self._outages = lease, outages
-        self._sql, deliveries = BatchSql(tables.queues), BatchSql(tables.deliveries)
+        self._subscriptions = subscriptions
+        self._queues = queues
+        self._lease = lease
+        self._outages = outages
+        self._sql = BatchSql(tables.queues)
+        deliveries = BatchSql(tables.deliveries)
         self._queries: dict[tuple[str, int], TableSql] = {}
         self._take = self._sql.update("claimed claim_token due_at")
-        state, by = "queue_key seq takeovers is_started", "queue_key seq"
-        self._read = deliveries.select(
-            " ".join([*CLAIMED_COLUMNS, state, "topic status status_at due_at"]),
-            by=by,
-            index=QUEUE_INDEX,
-        )
-        self._find = deliveries.select("id queue_key", by=by, index=QUEUE_INDEX)
-        self._lock = deliveries.select(f"id {state}", by="id", skip_locked=True)
+        self._read = deliveries.select(ClaimRow, by="queue_key seq", index=QUEUE_INDEX)
+        self._find = deliveries.select(DeliveryReference, by="queue_key seq", index=QUEUE_INDEX)
+        self._lock = deliveries.select(_ExpiredDelivery, by="id", skip_locked=True)
         self._take_over = deliveries.update("takeovers is_started")
 
     def claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
@@ -99,35 +111,45 @@ class Claimer:
         """Return whether a subscriber has a claimed queue, or could claim one."""
         is_paused = group.is_paused(request.subscriber) or group.probe_at(request.subscriber)
         text = _ANY_RUNNING if is_paused else _ANY_WORK
-        return bool(self._query(connection, text, group, request))
+        return self._query(connection, text, group, request).first() is not None
 
     def _claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
-        due = self._query(connection, _LOCK_DUE, group, request)
-        expired = [one for one in due if one["claim_token"]]
-        held = {(one.key, one.claim_token) for one in request.held}
-        own = {q["queue_key"] for q in expired if (q["queue_key"], q["claim_token"]) in held}
+        due = as_rows(QueueRow, self._query(connection, _LOCK_DUE, group, request))
+        expired = [queue for queue in due if queue["claim_token"]]
+        held = {(claim.key, claim.claim_token) for claim in request.held}
+        own = {
+            queue["queue_key"]
+            for queue in expired
+            if (queue["queue_key"], queue["claim_token"]) in held
+        }
         self._queues.postpone(connection, dict.fromkeys(own, group.now + self._lease))
-        self._recover(connection, group, [one for one in expired if one["queue_key"] not in own])
-        shares = _shares([one for one in due if not one["claim_token"]], request)
+        abandoned = [queue for queue in expired if queue["queue_key"] not in own]
+        self._recover(connection, group, abandoned)
+        shares = _shares([queue for queue in due if not queue["claim_token"]], request)
         claimed = self._take_queues(connection, group, request, shares)
         if len(due) == request.limit or len(shares) < len(due):
             return Claim(queues=claimed, next_in=dt.timedelta())
-        waits = [
-            utc(one["due_at"]) - group.now
-            for one in self._query(connection, _NEXT_DUE, group, request)
-        ]
-        if waits and waits[0] <= dt.timedelta():  # another transaction has locked it
-            waits = [_LOCKED_WAIT]
-        return Claim(queues=claimed, next_in=min(waits, default=None))
+        next_due = self._query(connection, _NEXT_DUE, group, request).scalar()
+        if next_due is None:
+            return Claim(queues=claimed)
+        next_in = utc(next_due) - group.now
+        is_locked_elsewhere = next_in <= dt.timedelta()
+        return Claim(queues=claimed, next_in=_LOCKED_WAIT if is_locked_elsewhere else next_in)
 
     def _take_queues(
-        self, connection: sa.Connection, group: Group, request: ClaimRequest, queues: Sequence[Row]
+        self,
+        connection: sa.Connection,
+        group: Group,
+        request: ClaimRequest,
+        queues: Sequence[QueueRow],
     ) -> list[ClaimedQueue]:
-        found = self._read.fetch(connection, _claimed_positions(queues))
-        rows = {(one["queue_key"], one["seq"]): one for one in found}
+        found = self._read.fetch(connection, _positions(queues))
+        rows = {(row["queue_key"], row["seq"]): row for row in found}
         waiting = self._waiting_for_dependencies(connection, group, request, found)
         token = secrets.token_hex(16)
-        claimed, outdated, parked = [], [], {}
+        claimed = []
+        outdated = []
+        parked = {}
         for queue in queues:
             key = queue["queue_key"]
             if deliveries := self._runnable(connection, group, request, queue, rows, waiting):
@@ -145,21 +167,28 @@ class Claimer:
             else:
                 outdated.append(queue)
         lease = {"claim_token": token, "due_at": time_text(connection, group.now + self._lease)}
-        taken = [{"queue_key": one.key, "claimed": len(one.deliveries), **lease} for one in claimed]
+        taken = [
+            {"queue_key": claim.key, "claimed": len(claim.deliveries), **lease} for claim in claimed
+        ]
         self._take.execute(connection, taken)
         self._queues.postpone(connection, parked)
         self._queues.reschedule(connection, outdated)
         return claimed
 
     def _waiting_for_dependencies(
-        self, connection: sa.Connection, group: Group, request: ClaimRequest, rows: Sequence[Row]
+        self,
+        connection: sa.Connection,
+        group: Group,
+        request: ClaimRequest,
+        rows: Sequence[ClaimRow],
     ) -> set[int]:
         needs = [
-            (one["id"], one["message_id"], name)
-            for one in rows
-            for name in request.dependencies.get(one["event_type"], ())
+            (row["id"], row["message_id"], name)
+            for row in rows
+            for name in request.dependencies.get(row["event_type"], ())
         ]
-        unfinished = self._queues.unfinished(connection, group.name, (one[1] for one in needs))
+        message_ids = (message_id for _, message_id, _ in needs)
+        unfinished = self._queues.unfinished(connection, group.name, message_ids)
         return {row_id for row_id, message_id, name in needs if (message_id, name) in unfinished}
 
     def _runnable(  # noqa: PLR0917  # the state of one claim
@@ -167,8 +196,8 @@ class Claimer:
         connection: sa.Connection,
         group: Group,
         request: ClaimRequest,
-        queue: Row,
-        rows: Mapping[tuple[str, int], Row],
+        queue: QueueRow,
+        rows: Mapping[tuple[str, int | None], ClaimRow],
         waiting: set[int],
     ) -> list[ClaimedDelivery]:
         """Return a queue's deliveries up to the first that cannot run now."""
@@ -191,22 +220,27 @@ class Claimer:
                 break
         return found
 
-    def _recover(self, connection: sa.Connection, group: Group, queues: Sequence[Row]) -> None:
+    def _recover(self, connection: sa.Connection, group: Group, queues: Sequence[QueueRow]) -> None:
         if not queues:
             return
-        found = self._find.fetch(connection, _claimed_positions(queues))
-        locked = {one["id"]: one for one in self._lock.fetch(connection, found)}
+        found = self._find.fetch(connection, _positions(queues))
+        locked = {row["id"]: row for row in self._lock.fetch(connection, found)}
         # A second handler would only wait for the locks of the first, and occupy a worker.
-        running = {one["queue_key"] for one in found if one["id"] not in locked}
+        running = {row["queue_key"] for row in found if row["id"] not in locked}
         had_outage = self._outages.occurred_within(2 * self._lease.total_seconds())
         changes = [
-            one | {"takeovers": one["takeovers"] + 1} | ({"is_started": 0} if had_outage else {})
-            for one in locked.values()
-            if one["queue_key"] not in running
+            {
+                "id": row["id"],
+                "takeovers": row["takeovers"] + 1,
+                "is_started": 0 if had_outage else row["is_started"],
+            }
+            for row in locked.values()
+            if row["queue_key"] not in running
         ]
         self._take_over.execute(connection, changes)
         self._queues.postpone(connection, dict.fromkeys(running, group.now + self._lease))
-        self._queues.reschedule(connection, [q for q in queues if q["queue_key"] not in running])
+        recovered = [queue for queue in queues if queue["queue_key"] not in running]
+        self._queues.reschedule(connection, recovered)
         name = queues[0]["subscriber"]
         if changes:
             _logger.warning(
@@ -216,12 +250,13 @@ class Claimer:
             _logger.warning(
                 "subscriber %r: %d aggregate(s) wait for the open transaction of an unresponsive "
                 "process; stop that process, or terminate its database session",
-                *(name, len(running)),
+                name,
+                len(running),
             )
 
     def _query(
         self, connection: sa.Connection, text: str, group: Group, request: ClaimRequest
-    ) -> list[Row]:
+    ) -> "sa.CursorResult[*tuple[Any, ...]]":
         names = {f"name_{index}": name for index, name in enumerate(request.dependencies)}
         if (query := self._queries.get((text, len(names)))) is None:
             listed = text.replace("{names}", ", ".join(f":{name}" for name in names))
@@ -234,34 +269,33 @@ class Claimer:
             "limit": request.limit,
             **names,
         }
-        return as_dicts(query.on(connection).execute(connection, parameters))
+        return query.on(connection).execute(connection, parameters)
 
 
-def _shares(queues: Sequence[Row], request: ClaimRequest) -> list[Row]:
+def _shares(queues: Sequence[QueueRow], request: ClaimRequest) -> list[QueueRow]:
     """Divide the limit among enough queues to keep all workers busy, and set their ``claimed``."""
     breadth = min(len(queues), request.concurrency * _QUEUES_PER_WORKER)
-    depth, left = math.ceil(request.limit / max(breadth, 1)), request.limit
+    depth = math.ceil(request.limit / max(breadth, 1))
+    left = request.limit
     shares = []
-    for one in queues:
+    for queue in queues:
         if left <= 0:
             break
-        shares.append(one | {"claimed": min(one["tail"] - one["head"], depth, left)})
-        left -= shares[-1]["claimed"]
+        share = queue.copy()
+        share["claimed"] = min(queue["tail"] - queue["head"], depth, left)
+        shares.append(share)
+        left -= share["claimed"]
     return shares
 
 
-def _claimed_positions(queues: Sequence[Row]) -> list[Row]:
-    return [
-        {"queue_key": one["queue_key"], "seq": one["head"] + offset}
-        for one in queues
-        for offset in range(one["claimed"])
-    ]
+def _positions(queues: Sequence[QueueRow]) -> list[QueuePosition]:
+    return [position for queue in queues for position in claimed_positions(queue)]
 
 
-def _delivery_of(row: Row) -> ClaimedDelivery:
+def _delivery_of(row: ClaimRow) -> ClaimedDelivery:
     return ClaimedDelivery(
         id=row["id"],
-        message=message_of([row[name] for name in _MESSAGE_COLUMNS]),
+        message=delivered_message(row),
         topic=row["topic"],
         attempts=row["attempts"],
         failures=row["failures"],

@@ -10,8 +10,8 @@ Nothing here waits for a lock, so that one stalled transaction does not hold up 
 import datetime as dt
 import json
 import sys
-from collections.abc import Collection, Iterable, Sequence
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TypedDict
 
 import sqlalchemy as sa
 
@@ -24,21 +24,32 @@ from pragmatic_ddd.ports.deliveries import (
 )
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH
 from pragmatic_ddd_sqlalchemy.dialects import mysql, postgresql
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
+    BatchSql,
+    Values,
+    as_rows,
+    column_names,
+    time_text,
+)
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    DeliveryAttempts,
+    DeliveryId,
+    QueueKey,
+    QueuePosition,
+    QueueRow,
+    StoredTime,
+)
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import as_json, truncated, utc
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
-Row = dict[str, Any]
-
-QUEUE_COLUMNS = "queue_key subscriber head tail claimed claim_token"
 MAX_TRACEBACK_LENGTH = 20_000
 _MAX_GAP_DISTANCE = 10_000
 
 _FIRST = """
-SELECT seq, event_type, status, due_at FROM {indexed}
+SELECT queue_key, seq, event_type, status, due_at FROM {indexed}
 WHERE queue_key = :queue_key AND seq >= :head ORDER BY seq LIMIT 1
 """
 # NOT IN, so that the planner cannot choose the index on the status.
@@ -55,30 +66,45 @@ _COMPLETE = {
 }
 
 
+class _Head(QueuePosition):
+    event_type: str
+    status: str
+    due_at: StoredTime
+
+
+class _DeliveryOfMessage(TypedDict):
+    message_id: str
+    consumer_group: str
+    subscriber: str
+    queue_key: str
+    seq: int | None
+
+
+class _VersionedDelivery(DeliveryId):
+    headers: str
+    aggregate_version: int
+    event_index: int
+
+
 class QueueRows:
     """Changes queues and their deliveries in the caller's transaction."""
 
     def __init__(self, tables: DurableTables) -> None:
         self._deliveries = tables.deliveries
-        queues, deliveries = BatchSql(tables.queues), BatchSql(tables.deliveries)
-        self._lock = queues.select(QUEUE_COLUMNS, by="queue_key", skip_locked=True)
-        self._find = queues.select("queue_key", by="queue_key")
+        queues = BatchSql(tables.queues)
+        deliveries = BatchSql(tables.deliveries)
+        self._lock = queues.select(QueueRow, by="queue_key", skip_locked=True)
+        self._find = queues.select(QueueKey, by="queue_key")
         self._reschedule = queues.update("head event_type due_at claimed claim_token")
         self._postpone = queues.update("due_at")
         self._delete = queues.delete()
-        self._heads = deliveries.select(
-            "queue_key seq event_type status due_at", by="queue_key seq", index=QUEUE_INDEX
-        )
+        self._heads = deliveries.select(_Head, by="queue_key seq", index=QUEUE_INDEX)
         self._first = deliveries.query(_FIRST, QUEUE_INDEX)
         self._of_messages = deliveries.select(
-            "message_id consumer_group subscriber queue_key seq",
-            by="message_id",
-            index=MESSAGE_INDEX,
+            _DeliveryOfMessage, by="message_id", index=MESSAGE_INDEX
         )
-        self._lock_deliveries = deliveries.select(
-            "id seq attempts failures status_at", by="id", skip_locked=True
-        )
-        self._find_deliveries = deliveries.select("id", by="id")
+        self._lock_deliveries = deliveries.select(DeliveryAttempts, by="id", skip_locked=True)
+        self._find_deliveries = deliveries.select(DeliveryId, by="id")
         self._fail = deliveries.update(
             "status status_at attempts failures is_started due_at last_error traceback saga_key"
         )
@@ -93,31 +119,27 @@ class QueueRows:
 
     def lock(
         self, connection: sa.Connection, keys: Collection[str]
-    ) -> tuple[dict[str, Row], set[str]]:
+    ) -> tuple[dict[str, QueueRow], set[str]]:
         """Return the queues that could be locked, and the keys that another transaction holds."""
-        locked = {one["queue_key"]: one for one in self._lock.fetch(connection, _keyed(keys))}
+        locked = {row["queue_key"]: row for row in self._lock.fetch(connection, _keyed(keys))}
         busy = self._find.fetch(connection, _keyed(key for key in keys if key not in locked))
-        return locked, {one["queue_key"] for one in busy}
+        return locked, {row["queue_key"] for row in busy}
 
-    def reschedule(self, connection: sa.Connection, queues: Collection[Row]) -> None:
+    def reschedule(
+        self,
+        connection: sa.Connection,
+        queues: Collection[QueueRow],
+        finished: Mapping[str, int] | None = None,
+    ) -> None:
         """Make locked queues unclaimed and due with their first delivery. Delete empty ones.
 
-        A queue's optional ``finished`` is checked, because a failover may have lost those commits.
+        Args:
+            connection: The transaction that has locked the queues.
+            queues: The queues.
+            finished: By queue key, how many deliveries the owner has marked as DONE. This is
+                checked, because a failover may have lost those commits.
         """
-        wanted = [
-            {"queue_key": one["queue_key"], "seq": seq}
-            for one in queues
-            for seq in range(
-                one["head"], min(one["head"] + one.get("finished", 0) + 1, one["tail"])
-            )
-        ]
-        found = sorted(self._heads.fetch(connection, wanted), key=lambda one: -one["seq"])
-        heads = {one["queue_key"]: one for one in found}
-        for one in queues:
-            # An operator, or an owner that then crashed, has finished the expected one.
-            if one["queue_key"] not in heads and one["head"] + one.get("finished", 0) < one["tail"]:
-                for first in as_dicts(self._first.on(connection).execute(connection, one)):
-                    heads[one["queue_key"]] = first
+        heads = self._find_heads(connection, queues, finished or {})
         changes = [
             {
                 "queue_key": key,
@@ -132,7 +154,7 @@ class QueueRows:
             for key, head in heads.items()
         ]
         self._reschedule.execute(connection, changes)
-        keys = (one["queue_key"] for one in queues)
+        keys = (queue["queue_key"] for queue in queues)
         self._delete.execute(connection, _keyed(key for key in keys if key not in heads))
 
     def postpone(self, connection: sa.Connection, due: dict[str, dt.datetime]) -> None:
@@ -144,20 +166,21 @@ class QueueRows:
         self, connection: sa.Connection, group: str, message_ids: Iterable[str]
     ) -> dict[tuple[str, str], str]:
         """Return the queue key of each unfinished delivery, by message id and subscriber."""
-        ids = [{"message_id": one} for one in set(message_ids)]
+        ids = [{"message_id": message_id} for message_id in set(message_ids)]
         return {
-            (one["message_id"], one["subscriber"]): one["queue_key"]
-            for one in self._of_messages.fetch(connection, ids)
-            if one["consumer_group"] == group and one["seq"] is not None
+            (row["message_id"], row["subscriber"]): row["queue_key"]
+            for row in self._of_messages.fetch(connection, ids)
+            if row["consumer_group"] == group and row["seq"] is not None
         }
 
     def complete(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
         """Mark deliveries with equal ``takeovers`` as DONE, or raise ``ClaimLostError``."""
         first = deliveries[0]
-        parameters: Row = {"id": first.id, "takeovers": first.takeovers}
+        parameters: dict[str, object] = {"id": first.id, "takeovers": first.takeovers}
         statement = self._complete_one
         if len(deliveries) > 1:
-            statement, parameters["batch"] = self._complete, as_json([one.id for one in deliveries])
+            statement = self._complete
+            parameters["batch"] = as_json([delivery.id for delivery in deliveries])
         if statement.on(connection).execute(connection, parameters).rowcount != len(deliveries):
             raise ClaimLostError(
                 f"the delivery of event {first.message.message_id} was taken over or removed, or "
@@ -173,9 +196,9 @@ class QueueRows:
         self, connection: sa.Connection, claims: Sequence[ClaimedQueue], until: dt.datetime
     ) -> dict[ClaimedQueue, bool]:
         """Extend leases. Return whether each claim still holds, unless its queue is locked."""
-        locked, busy = self.lock(connection, {one.key for one in claims})
-        holds = {one: _holds(one, locked) for one in claims if one.key not in busy}
-        self.postpone(connection, {one.key: until for one in holds if holds[one]})
+        locked, busy = self.lock(connection, {claim.key for claim in claims})
+        holds = {claim: _holds(claim, locked) for claim in claims if claim.key not in busy}
+        self.postpone(connection, {claim.key: until for claim in holds if holds[claim]})
         return holds
 
     def release(
@@ -184,40 +207,69 @@ class QueueRows:
         """See ``IDeliveryStore.release``."""
         waiting = self._dependent_queues(connection, group, claims)
         to_wake = {key for keys in waiting.values() for key in keys}
-        locked, busy = self.lock(connection, {one.key for one in claims} | to_wake)
-        own = [one for one in claims if _holds(one, locked)]
+        locked, busy = self.lock(connection, {claim.key for claim in claims} | to_wake)
+        own = [claim for claim in claims if _holds(claim, locked)]
         unrecorded = self._record(connection, group.now, own)
         changed = {key for key in to_wake if key in locked and not locked[key]["claim_token"]}
-        for one in own:
-            if one in unrecorded:
-                busy.add(one.key)
-            else:
-                locked[one.key]["finished"] = one.finished
-                if one.result is not None and one.result.is_gap:
-                    self._fill_gap(connection, group.now, one, locked[one.key])
-                changed.add(one.key)
-        self.reschedule(connection, [locked[key] for key in changed])
-        return [one for one in claims if not busy.isdisjoint([one.key, *waiting.get(one, ())])]
+        finished = {}
+        for claim in own:
+            if claim in unrecorded:
+                busy.add(claim.key)
+                continue
+            finished[claim.key] = claim.finished
+            if claim.result is not None and claim.result.is_gap:
+                self._fill_gap(connection, group.now, claim, locked[claim.key])
+            changed.add(claim.key)
+        self.reschedule(connection, [locked[key] for key in changed], finished)
+        return [
+            claim for claim in claims if not busy.isdisjoint([claim.key, *waiting.get(claim, ())])
+        ]
 
-    def fail(self, connection: sa.Connection, now: dt.datetime, row: Row, error: str) -> None:
+    def fail(
+        self, connection: sa.Connection, now: dt.datetime, row: DeliveryAttempts, error: str
+    ) -> None:
         """Dead-letter the first delivery of a locked queue, without an attempt."""
         result = DeliveryResult(status=DeliveryStatus.FAILED, error=error)
         self._fail.execute(connection, [_failure(connection, now, row, result)])
+
+    def _find_heads(
+        self, connection: sa.Connection, queues: Collection[QueueRow], finished: Mapping[str, int]
+    ) -> dict[str, _Head]:
+        """Return the first unfinished delivery of each queue that has one."""
+        expected = {
+            queue["queue_key"]: queue["head"] + finished.get(queue["queue_key"], 0)
+            for queue in queues
+        }
+        positions = [
+            QueuePosition(queue_key=queue["queue_key"], seq=seq)
+            for queue in queues
+            for seq in range(queue["head"], min(expected[queue["queue_key"]] + 1, queue["tail"]))
+        ]
+        heads: dict[str, _Head] = {}
+        for row in sorted(self._heads.fetch(connection, positions), key=lambda row: row["seq"]):
+            heads.setdefault(row["queue_key"], row)
+        for queue in queues:
+            key = queue["queue_key"]
+            # An operator, or an owner that then crashed, has finished the expected delivery.
+            if key not in heads and expected[key] < queue["tail"]:
+                for row in as_rows(_Head, self._first.on(connection).execute(connection, queue)):
+                    heads[key] = row
+        return heads
 
     def _record(
         self, connection: sa.Connection, now: dt.datetime, claims: Sequence[ClaimedQueue]
     ) -> set[ClaimedQueue]:
         """Record results. Return the claims of which another transaction has locked a delivery."""
         owners = {
-            delivery.id: (one, delivery)
-            for one in claims
-            if (count := one.unmarked or int(one.result is not None))
-            for delivery in one.deliveries[one.finished : one.finished + count]
+            delivery.id: (claim, delivery)
+            for claim in claims
+            if (count := claim.unmarked or int(claim.result is not None))
+            for delivery in claim.deliveries[claim.finished : claim.finished + count]
         }
-        ids = [{"id": one} for one in owners]
-        rows = {one["id"]: one for one in self._lock_deliveries.fetch(connection, ids)}
-        others = self._find_deliveries.fetch(connection, [o for o in ids if o["id"] not in rows])
-        busy = {owners[one["id"]][0] for one in others}
+        ids = [DeliveryId(id=row_id) for row_id in owners]
+        rows = {row["id"]: row for row in self._lock_deliveries.fetch(connection, ids)}
+        not_locked = [key for key in ids if key["id"] not in rows]
+        busy = {owners[row["id"]][0] for row in self._find_deliveries.fetch(connection, not_locked)}
         failures = []
         for row in rows.values():
             claim, delivery = owners[row["id"]]
@@ -232,16 +284,18 @@ class QueueRows:
         return busy
 
     def _fill_gap(
-        self, connection: sa.Connection, now: dt.datetime, claim: ClaimedQueue, queue: Row
+        self, connection: sa.Connection, now: dt.datetime, claim: ClaimedQueue, queue: QueueRow
     ) -> None:
         """Move a late event to the front, since the watermark inbox waits for it."""
-        table, failed = self._deliveries, claim.deliveries[claim.finished]
-        queued = sa.select(*table.c["id", "headers", "aggregate_version", "event_index"]).where(
+        table = self._deliveries
+        failed = claim.deliveries[claim.finished]
+        queued = sa.select(*table.c[column_names(_VersionedDelivery)]).where(
             table.c.queue_key == claim.key,
             table.c.seq.between(queue["head"], queue["head"] + _MAX_GAP_DISTANCE),
             table.c.aggregate_version > 0,
         )
-        places = {row["id"]: _place_of(row) for row in as_dicts(connection.execute(queued))}
+        rows = as_rows(_VersionedDelivery, connection.execute(queued))
+        places = {row["id"]: _place_of(row) for row in rows}
         late = min(places, key=places.__getitem__, default=failed.id)
         if failed.id in places and places[late] < places[failed.id]:
             queue["head"] -= 1
@@ -256,26 +310,26 @@ class QueueRows:
         """Return the keys of the queues that may be waiting for each claim."""
         dependents = group.dependents()
         wanted = {
-            one: [
+            claim: [
                 (delivery.message.message_id, name)
-                for delivery in one.deliveries[: one.finished + one.unmarked]
-                for name in dependents[one.subscriber]
+                for delivery in claim.deliveries[: claim.finished + claim.unmarked]
+                for name in dependents[claim.subscriber]
             ]
-            for one in claims
-            if one.subscriber in dependents
+            for claim in claims
+            if claim.subscriber in dependents
         }
         ids = (message_id for pairs in wanted.values() for message_id, _ in pairs)
         keys = self.unfinished(connection, group.name, ids)
         return {
-            one: {keys[each] for each in pairs if each in keys} for one, pairs in wanted.items()
+            claim: {keys[pair] for pair in pairs if pair in keys} for claim, pairs in wanted.items()
         }
 
 
-def _holds(claim: ClaimedQueue, locked: dict[str, Row]) -> bool:
+def _holds(claim: ClaimedQueue, locked: Mapping[str, QueueRow]) -> bool:
     return claim.key in locked and locked[claim.key]["claim_token"] == claim.claim_token
 
 
-def _place_of(row: Row) -> tuple[int, int, int]:
+def _place_of(row: _VersionedDelivery) -> tuple[int, int, int]:
     try:
         epoch = int(json.loads(row["headers"]).get(AGGREGATE_EPOCH, 0))
     except (AttributeError, TypeError, ValueError):  # its own attempt reports that
@@ -283,11 +337,13 @@ def _place_of(row: Row) -> tuple[int, int, int]:
     return epoch, row["aggregate_version"], row["event_index"]
 
 
-def _keyed(keys: Iterable[str]) -> list[Row]:
-    return [{"queue_key": key} for key in keys]
+def _keyed(keys: Iterable[str]) -> list[QueueKey]:
+    return [QueueKey(queue_key=key) for key in keys]
 
 
-def _failure(connection: sa.Connection, now: dt.datetime, row: Row, result: DeliveryResult) -> Row:
+def _failure(
+    connection: sa.Connection, now: dt.datetime, row: DeliveryAttempts, result: DeliveryResult
+) -> Values:
     is_dead = result.status is DeliveryStatus.FAILED
     return {
         "id": row["id"],

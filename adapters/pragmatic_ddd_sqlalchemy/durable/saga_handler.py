@@ -34,7 +34,7 @@ from pragmatic_ddd.errors import SagaCorrelationError, UnknownEventTypeError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaStatus, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.durable.firing import EARLY_EVENT, TIMER_HEADER
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow, TimerRow
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows, message_in
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
@@ -103,7 +103,7 @@ class _Instance:
     session: OutboxSession
     connection: sa.Connection
     identity: object
-    row: Row
+    row: SagaRow
 
     def handle(self, event: DomainEvent) -> None:
         saga, timer = self._load(), self.handler.timer_name(event)
@@ -207,7 +207,7 @@ class _Instance:
                 )
                 raise
 
-    def _early_event(self, timer: Row) -> DomainEvent:
+    def _early_event(self, timer: TimerRow) -> DomainEvent:
         with contextlib.suppress(UnknownEventTypeError):
             event = self.handler.decode(_original(message_in(timer)))
             if event.event_type in self.handler.steps:

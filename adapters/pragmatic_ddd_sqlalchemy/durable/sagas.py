@@ -2,55 +2,67 @@
 
 import datetime as dt
 from collections.abc import Collection
+from typing import TypedDict
 
 import sqlalchemy as sa
 from sqlalchemy.orm import class_mapper
 
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key
 from pragmatic_ddd_sqlalchemy.rows import utc
 
 _READ = "SELECT * FROM {table} WHERE owner_key = :owner_key {for_update}"
 
 
+class _PurgeCandidate(TypedDict):
+    owner_key: str
+    status: str
+    updated_at: StoredTime
+
+
 class SagaRows:
     """Reads and changes instances in the caller's transaction."""
 
     def __init__(self, table: sa.Table) -> None:
-        self._table, sql = table, BatchSql(table)
+        self._table = table
+        sql = BatchSql(table)
         self._upsert = sql.insert(" ".join(table.c.keys()), or_add_to="handled")
         self._read = TableSql.portable(table, _READ)
-        self._try_lock = sql.select("owner_key status updated_at", by="owner_key", skip_locked=True)
+        self._try_lock = sql.select(_PurgeCandidate, by="owner_key", skip_locked=True)
         self._delete = sql.delete()
         self._update = sa.update(table).where(table.c.owner_key == sa.bindparam("key"))
 
     def lock(
         self, connection: sa.Connection, outbox: str, saga: type[Saga], key: str, now: dt.datetime
-    ) -> Row:
+    ) -> SagaRow:
         """Lock an instance, and create it as WAITING if it is missing.
 
         It is an upsert, because locking a missing row and then inserting it deadlocks on MySQL.
         """
-        mapper, at = class_mapper(saga), time_text(connection, now)
-        name, table = saga.aggregate_name, mapper.base_mapper.local_table
-        row = {
-            "owner_key": hashed_key(outbox, name, key),
-            "outbox": outbox,
-            "saga_type": name,
-            "saga_key": key,
-            "state_schema": table.schema,
-            "state_table": table.description,
-            "status": SagaStatus.WAITING.value,
-            "correlation_id": None,
-            **dict.fromkeys(("handled", "ignored", "early"), 0),
-            **dict.fromkeys(("created_at", "updated_at", "status_at"), at),
-        }
+        table = class_mapper(saga).base_mapper.local_table
+        created_at = time_text(connection, now)
+        row = SagaRow(
+            owner_key=hashed_key(outbox, saga.aggregate_name, key),
+            outbox=outbox,
+            saga_type=saga.aggregate_name,
+            saga_key=key,
+            state_schema=table.schema,
+            state_table=table.description,
+            status=SagaStatus.WAITING.value,
+            correlation_id=None,
+            handled=0,
+            ignored=0,
+            early=0,
+            created_at=created_at,
+            updated_at=created_at,
+            status_at=created_at,
+        )
         self._upsert.execute(connection, [row])
-        return as_dicts(self._read.on(connection).execute(connection, row))[0]
+        return as_rows(SagaRow, self._read.on(connection).execute(connection, row))[0]
 
     def update(self, connection: sa.Connection, owner_key: str, **values: object) -> None:
         """Set columns of an instance."""
@@ -111,7 +123,8 @@ class SagaRows:
             columns.updated_at <= before,
             ~sa.exists().where(timers.c.owner_key == columns.owner_key),
         )
-        locked = self._try_lock.fetch(connection, as_dicts(connection.execute(query.limit(limit))))
-        keys = [one["owner_key"] for one in locked if utc(one["updated_at"]) <= before]
+        candidates = [{"owner_key": key} for key in connection.scalars(query.limit(limit))]
+        locked = self._try_lock.fetch(connection, candidates)
+        keys = [row["owner_key"] for row in locked if utc(row["updated_at"]) <= before]
         self.delete(connection, keys)
         return len(keys)

@@ -22,10 +22,11 @@ from pragmatic_ddd.ports.deliveries import (
     SubscriberBacklog,
 )
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows
 from pragmatic_ddd_sqlalchemy.durable.appending import Appender
 from pragmatic_ddd_sqlalchemy.durable.claims import Claimer
 from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
@@ -48,7 +49,9 @@ class SqlAlchemyDeliveryStore:
     def __init__(
         self, transactions: ITransactions, tables: DurableTables, group: str, lease: dt.timedelta
     ) -> None:
-        self._transactions, self._tables, self._lease = transactions, tables, lease
+        self._transactions = transactions
+        self._tables = tables
+        self._lease = lease
         self._outages = Outages()
         self._subscriptions = SubscriptionRows(tables.subscriptions, group)
         self._queues = QueueRows(tables)
@@ -57,20 +60,26 @@ class SqlAlchemyDeliveryStore:
         self._delete = BatchSql(tables.deliveries).delete()
 
     def register(self, registrations: Sequence[Registration]) -> None:
-        self._write(lambda it, group: self._subscriptions.register(it, group, registrations))
+        self._write(
+            lambda connection, group: self._subscriptions.register(connection, group, registrations)
+        )
 
     def heartbeat(
         self, registrations: Sequence[Registration]
     ) -> Mapping[tuple[str, str], dt.timedelta]:
         return self._write(
-            lambda it, group: self._subscriptions.heartbeat(it, group, registrations)
+            lambda connection, group: self._subscriptions.heartbeat(
+                connection, group, registrations
+            )
         )
 
     def event_types(self) -> Collection[str]:
         return self._read(lambda _, group: {row["event_type"] for row in group.rows})
 
     def store(self, events: Sequence[ReceivedEvent]) -> Mapping[str, Collection[str]]:
-        return self._write(lambda it, group: self._appender.append(it, group, events))
+        return self._write(
+            lambda connection, group: self._appender.append(connection, group, events)
+        )
 
     def store_in(
         self, connection: sa.Connection, events: Sequence[ReceivedEvent]
@@ -80,10 +89,11 @@ class SqlAlchemyDeliveryStore:
 
     def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:
         def claim(connection: sa.Connection) -> list[Claim]:
-            deadline, group = self._deadline(), self._subscriptions.read(connection)
-            claims = [self._claimer.claim(connection, group, one) for one in requests]
-            for one in claims:
-                for queue in one.queues:
+            deadline = self._deadline()
+            group = self._subscriptions.read(connection)
+            claims = [self._claimer.claim(connection, group, request) for request in requests]
+            for result in claims:
+                for queue in result.queues:
                     queue.deadline = deadline
             return claims
 
@@ -92,9 +102,10 @@ class SqlAlchemyDeliveryStore:
 
     def renew(self, queues: Sequence[ClaimedQueue]) -> None:
         def renew(connection: sa.Connection) -> dict[ClaimedQueue, float]:
-            deadline, group = self._deadline(), self._subscriptions.read(connection)
+            deadline = self._deadline()
+            group = self._subscriptions.read(connection)
             holds = self._queues.renew(connection, queues, group.now + self._lease)
-            return {one: deadline if is_held else 0.0 for one, is_held in holds.items()}
+            return {queue: deadline if is_held else 0.0 for queue, is_held in holds.items()}
 
         with self._outages.watching():
             for queue, deadline in self._transactions.write(renew).items():
@@ -104,20 +115,22 @@ class SqlAlchemyDeliveryStore:
         def release(connection: sa.Connection, group: Group) -> list[ClaimedQueue]:
             if connection.dialect.name != "sqlite":  # there, a handler's own lock causes errors
                 self._refund_attempts(queues)
-            for one in queues:
-                was_tried = one.finished or one.unmarked or one.result
-                if one.is_probe and not was_tried and group.probe_at(one.subscriber):
-                    self._subscriptions.update(connection, one.subscriber, probe_at=group.now)
+            for queue in queues:
+                was_tried = queue.finished or queue.unmarked or queue.result
+                if queue.is_probe and not was_tried and group.probe_at(queue.subscriber):
+                    self._subscriptions.update(connection, queue.subscriber, probe_at=group.now)
             return self._queues.release(connection, group, queues)
 
         with self._outages.watching():
             return self._write(release)
 
     def mark_started(self, delivery: ClaimedDelivery) -> bool:
-        return self._transactions.write(lambda it: self._queues.mark_started(it, delivery))
+        return self._transactions.write(
+            lambda connection: self._queues.mark_started(connection, delivery)
+        )
 
     def complete(self, deliveries: Sequence[ClaimedDelivery]) -> None:
-        self._transactions.write(lambda it: self.complete_in(it, deliveries))
+        self._transactions.write(lambda connection: self.complete_in(connection, deliveries))
 
     def complete_in(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
         """Like ``complete``, but in a handler's transaction."""
@@ -136,11 +149,13 @@ class SqlAlchemyDeliveryStore:
 
     def has_work(self, requests: Sequence[ClaimRequest]) -> bool:
         return self._read(
-            lambda it, group: any(self._claimer.has_work(it, group, one) for one in requests)
+            lambda connection, group: any(
+                self._claimer.has_work(connection, group, request) for request in requests
+            )
         )
 
     def backlogs(self) -> Sequence[SubscriberBacklog]:
-        return self._read(lambda it, group: backlogs_of(it, self._tables, group))
+        return self._read(lambda connection, group: backlogs_of(connection, self._tables, group))
 
     def purge(self, *, older_than: dt.timedelta, batch_size: int) -> int:
         table = self._tables.deliveries
@@ -155,7 +170,7 @@ class SqlAlchemyDeliveryStore:
             for name in ("mysql", "mariadb"):
                 old = old.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", name)
             # Without a lock, which on MySQL would also cover the first row after each range.
-            rows = as_dicts(connection.execute(old.limit(batch_size)))
+            rows = as_rows(DeliveryId, connection.execute(old.limit(batch_size)))
             self._delete.execute(connection, sorted(rows, key=lambda row: row["id"]))
             return len(rows)
 
@@ -178,21 +193,26 @@ class SqlAlchemyDeliveryStore:
                 _logger.warning(
                     "event %s: subscriber %r failed during a database outage, so it is retried "
                     "without using that attempt",
-                    *(queue.deliveries[queue.finished].message.message_id, queue.subscriber),
+                    queue.deliveries[queue.finished].message.message_id,
+                    queue.subscriber,
                 )
 
     def _deadline(self) -> float:
         return time.monotonic() + self._lease.total_seconds()
 
     def _read(self, work: Callable[[sa.Connection, Group], T]) -> T:
-        return self._transactions.read(lambda it: work(it, self._subscriptions.read(it)))
+        return self._transactions.read(
+            lambda connection: work(connection, self._subscriptions.read(connection))
+        )
 
     def _write(self, work: Callable[[sa.Connection, Group], T]) -> T:
         """Run ``work``, and again if another process has just inserted one of its rows."""
         retries = 0
         while True:
             try:
-                return self._transactions.write(lambda it: work(it, self._subscriptions.read(it)))
+                return self._transactions.write(
+                    lambda connection: work(connection, self._subscriptions.read(connection))
+                )
             except OutboxStoreError as error:
                 retries += 1
                 if retries > _MAX_DUPLICATE_RETRIES or not is_unique_violation(error.__cause__):

@@ -9,8 +9,9 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import Registration
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_dicts
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, database_time
+from pragmatic_ddd_sqlalchemy.durable.rows import SubscriptionRow
 from pragmatic_ddd_sqlalchemy.rows import utc
 
 _MILLISECOND = dt.timedelta(milliseconds=1)
@@ -33,7 +34,7 @@ class Group:
 
     name: str
     now: dt.datetime
-    rows: Sequence[dict[str, Any]]
+    rows: Sequence[SubscriptionRow]
 
     def registrations(self, event_type: str) -> list[Registration]:
         """Return the subscriptions to an event name."""
@@ -64,34 +65,42 @@ class Group:
 
     def is_paused(self, subscriber: str) -> bool:
         """Return whether an operator has paused a subscriber."""
-        return any(self._values(subscriber, "is_paused"))
+        return any(row["is_paused"] for row in self._rows_of(subscriber))
 
     def probe_at(self, subscriber: str) -> dt.datetime | None:
         """Return the time of the next probe, if an error has paused a subscriber."""
-        return max(map(utc, filter(None, self._values(subscriber, "probe_at"))), default=None)
+        times = (utc(row["probe_at"]) for row in self._rows_of(subscriber) if row["probe_at"])
+        return max(times, default=None)
 
     def longest_delay(self, subscriber: str) -> dt.timedelta:
         """Return the longest delay of a subscriber and of those that it waits for."""
-        names, dependents = [subscriber], self.dependents()
+        names = [subscriber]
+        dependents = self.dependents()
         for name in names:  # it grows
-            names += [one for one in dependents if name in dependents[one] and one not in names]
-        delays = (delay for name in names for delay in self._values(name, "delay_ms"))
-        return int(max(delays, default=0)) * _MILLISECOND
+            names += [
+                dependency
+                for dependency, waiting in dependents.items()
+                if name in waiting and dependency not in names
+            ]
+        delays = (row["delay_ms"] for name in names for row in self._rows_of(name))
+        return max(delays, default=0) * _MILLISECOND
 
-    def _values(self, subscriber: str, column: str) -> list[Any]:
-        return [row[column] for row in self.rows if row["subscriber"] == subscriber]
+    def _rows_of(self, subscriber: str) -> list[SubscriptionRow]:
+        return [row for row in self.rows if row["subscriber"] == subscriber]
 
 
 class SubscriptionRows:
     """Reads and changes the subscriptions of one group, in the caller's transaction."""
 
     def __init__(self, table: sa.Table, group: str) -> None:
-        self._table, self._group = table, group
+        self._table = table
+        self._group = group
         self._read = TableSql.portable(table, _READ)
 
     def read(self, connection: sa.Connection) -> Group:
         """Return the group's subscriptions, without locking them."""
-        rows = as_dicts(self._read.on(connection).execute(connection, {"group": self._group}))
+        result = self._read.on(connection).execute(connection, {"group": self._group})
+        rows = as_rows(SubscriptionRow, result)
         now = utc(rows[0]["clock"]) if rows else database_time(connection, self._table)
         return Group(self._group, now, rows)
 
@@ -100,24 +109,24 @@ class SubscriptionRows:
     ) -> None:
         """Insert or update subscriptions. A concurrent insert raises ``IntegrityError``."""
         known = {(row["subscriber"], row["event_type"]): row for row in group.rows}
-        for one in sorted(registrations, key=key_of):
+        for registration in sorted(registrations, key=key_of):
             options = {
-                "delay_ms": -(-one.delay // _MILLISECOND),
-                "is_ordered": int(one.is_ordered),
-                "depends_on": json.dumps(sorted(one.depends_on)),
+                "delay_ms": -(-registration.delay // _MILLISECOND),
+                "is_ordered": int(registration.is_ordered),
+                "depends_on": json.dumps(sorted(registration.depends_on)),
             }
-            if (row := known.get(key_of(one))) is None:
+            if (row := known.get(key_of(registration))) is None:
                 insert = sa.insert(self._table).values(
                     consumer_group=self._group,
-                    subscriber=one.subscriber,
-                    event_type=one.event_type,
-                    is_paused=int(group.is_paused(one.subscriber)),
+                    subscriber=registration.subscriber,
+                    event_type=registration.event_type,
+                    is_paused=int(group.is_paused(registration.subscriber)),
                     served_at=group.now,
                     **options,
                 )
                 connection.execute(insert)
-            elif any(row[name] != value for name, value in options.items()):
-                self._update(connection, self._has_key([key_of(one)]), options)
+            elif any(row.get(name) != value for name, value in options.items()):
+                self._update(connection, self._has_key([key_of(registration)]), options)
 
     def heartbeat(
         self, connection: sa.Connection, group: Group, registrations: Sequence[Registration]
@@ -127,7 +136,11 @@ class SubscriptionRows:
             (row["subscriber"], row["event_type"]): group.now - utc(row["served_at"])
             for row in group.rows
         }
-        self.register(connection, group, [one for one in registrations if key_of(one) not in ages])
+        self.register(
+            connection,
+            group,
+            [registration for registration in registrations if key_of(registration) not in ages],
+        )
         own = set(map(key_of, registrations))
         self._update(connection, self._has_key(sorted(own)), {"served_at": group.now})
         return {key: age for key, age in ages.items() if key not in own}

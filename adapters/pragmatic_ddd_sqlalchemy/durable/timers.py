@@ -7,7 +7,6 @@ two transactions that lock the same gap and then insert into it would deadlock.
 import datetime as dt
 import logging
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
 
 import sqlalchemy as sa
 
@@ -16,9 +15,9 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage, OutboxMode
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, check_packet_size
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, Values, as_rows, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow
 from pragmatic_ddd_sqlalchemy.durable.sagas import SagaRows
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import translated
@@ -51,20 +50,24 @@ class TimerRows:
     """
 
     def __init__(self, tables: DurableTables, store: SqlAlchemyOutboxStore) -> None:
-        self.tables, self.store, self.outbox = tables, store, store.table.name
+        self.tables = tables
+        self.store = store
+        self.outbox = store.table.name
         self.sagas = SagaRows(tables.sagas)
         self.timeouts: dict[str, Collection[str]] = {}
         self.subscribed: dict[str, str] = {}
         self.clock: Callable[[dt.datetime], dt.datetime] = lambda now: now
         self.wake: Callable[[dt.timedelta], None] = lambda _: None
-        table, sql = tables.timers, BatchSql(tables.timers)
+        table = tables.timers
+        sql = BatchSql(tables.timers)
         self._location = TableLocation(store.engine, table)
         self._clock = TableSql(table, _CLOCK)
         names = table.c.keys()
-        values = " ".join(one.name for one in table.c if not one.primary_key)
+        values = " ".join(column.name for column in table.c if not column.primary_key)
         self._set = sql.insert(" ".join(names), or_replace=values)
         self._add = sql.insert(" ".join(names), or_replace="kind")
-        self._delete, self._delete_all = sql.delete(), sql.delete(by="owner_key")
+        self._delete = sql.delete()
+        self._delete_all = sql.delete(by="owner_key")
         self._lock = TableSql.portable(table, f"SELECT * {_BY_KEY} {{for_update}}")
 
     def key_of(self, owner: tuple[str, str]) -> str:
@@ -83,36 +86,41 @@ class TimerRows:
     ) -> dt.timedelta | None:
         """Apply changes in order. Return the time until the first new timer is due, if any."""
         latest: dict[tuple[str, str], dict[str | None, TimerChange]] = {}
-        for one in changes:
-            self._check_handled(one)
-            if one.name is None:
-                latest.pop(one.owner, None)
-            latest.setdefault(one.owner, {})[one.name] = one
+        for change in changes:
+            self._check_handled(change)
+            if change.name is None:
+                latest.pop(change.owner, None)
+            latest.setdefault(change.owner, {})[change.name] = change
         with translated(connection, self.tables.timers):
             check_not_rolled_back(connection)
             check_character_set(connection)
-            return self._write(connection, [c for it in latest.values() for c in it.values()])
+            effective = [change for by_name in latest.values() for change in by_name.values()]
+            return self._write(connection, effective)
 
-    def put(self, connection: sa.Connection, rows: Sequence[Row], *, replace: bool = True) -> None:
+    def put(
+        self, connection: sa.Connection, rows: Sequence[Values], *, replace: bool = True
+    ) -> None:
         """Insert rows, and replace or keep existing ones. Columns that they omit become NULL."""
         empty = dict.fromkeys(self.tables.timers.c.keys()) | {"outbox": self.outbox}
         statement = self._set if replace else self._add
-        statement.execute(connection, [empty | one for one in rows])
+        statement.execute(connection, [{**empty, **row} for row in rows])
 
-    def lock(self, connection: sa.Connection, owner_key: str, name: str) -> Row | None:
+    def lock(self, connection: sa.Connection, owner_key: str, name: str) -> TimerRow | None:
         """Lock and return the latest version of a timer, at any isolation level."""
-        key = {"owner_key": owner_key, "name": name}
-        return next(iter(as_dicts(self._lock.on(connection).execute(connection, key))), None)
+        key = TimerKey(owner_key=owner_key, name=name)
+        rows = as_rows(TimerRow, self._lock.on(connection).execute(connection, key))
+        return rows[0] if rows else None
 
-    def delete(self, connection: sa.Connection, rows: Sequence[Row]) -> None:
+    def delete(self, connection: sa.Connection, rows: Sequence[TimerKey]) -> None:
         """Delete timers by ``owner_key`` and ``name``."""
-        self._delete.execute(connection, [primary_key_of(one) for one in rows])
+        self._delete.execute(connection, [primary_key_of(row) for row in rows])
 
     def backlog(self, connection: sa.Connection) -> TimerBacklog:
         """Count the overdue timers. It reads none that are due in more than a minute."""
-        now, columns = self.database_time(connection), self.tables.timers.c
+        now = self.database_time(connection)
+        columns = self.tables.timers.c
         query = sa.select(sa.func.count(), sa.func.min(columns.due_at)).where(
-            columns.kind.in_([one.value for one in TimerKind]),
+            columns.kind.in_([kind.value for kind in TimerKind]),
             columns.fire_at <= now + MAX_RETRY_DELAY,
             columns.outbox == self.outbox,
             columns.due_at <= now,
@@ -123,33 +131,46 @@ class TimerRows:
     def _write(
         self, connection: sa.Connection, changes: Sequence[TimerChange]
     ) -> dt.timedelta | None:
-        now, rows, cancelled, cleared, times = self.database_time(connection), [], [], [], []
-        for one in sorted(changes, key=lambda one: (one.owner, one.name or "")):
-            key: Row = {"owner_key": self.key_of(one.owner), "name": one.name}
-            if one.message is not None:
+        now = self.database_time(connection)
+        rows: list[Values] = []
+        due_times: list[dt.datetime] = []
+        cancelled: list[TimerKey] = []
+        cleared_owners: list[str] = []
+        for change in sorted(changes, key=lambda change: (change.owner, change.name or "")):
+            owner_key = self.key_of(change.owner)
+            if change.message is not None:
                 # A time in the past would be reported as overdue.
-                times.append(due := max(now, due_time(one.due, now)))
-                at, created_at = time_text(connection, due), time_text(connection, now)
-                row = self._checked_row(connection, one.message, one.kind) | key
-                rows.append(row | {"due_at": at, "fire_at": at, "created_at": created_at})
-            elif one.name is not None:
-                cancelled.append(key)
+                due = max(now, due_time(change.due, now))
+                due_times.append(due)
+                rows.append(
+                    {
+                        **self._checked_row(connection, change.message, change.kind),
+                        "owner_key": owner_key,
+                        "name": change.name,
+                        "due_at": time_text(connection, due),
+                        "fire_at": time_text(connection, due),
+                        "created_at": time_text(connection, now),
+                    }
+                )
+            elif change.name is not None:
+                cancelled.append(TimerKey(owner_key=owner_key, name=change.name))
             else:
-                cleared.append(key)
-                if one.kind is TimerKind.TIMEOUT:
-                    self.sagas.complete(connection, key["owner_key"], now)
+                cleared_owners.append(owner_key)
+                if change.kind is TimerKind.TIMEOUT:
+                    self.sagas.complete(connection, owner_key, now)
         recreated = {row["owner_key"] for row in rows}
-        self._delete_all.execute(connection, [k for k in cleared if k["owner_key"] in recreated])
+        self._clear(connection, [key for key in cleared_owners if key in recreated])
         self.put(connection, rows)
         self.delete(connection, cancelled)
-        self._delete_all.execute(
-            connection, [key for key in cleared if key["owner_key"] not in recreated]
-        )
-        return min(times) - now if times else None
+        self._clear(connection, [key for key in cleared_owners if key not in recreated])
+        return min(due_times) - now if due_times else None
+
+    def _clear(self, connection: sa.Connection, owner_keys: Sequence[str]) -> None:
+        self._delete_all.execute(connection, [{"owner_key": key} for key in owner_keys])
 
     def _checked_row(
         self, connection: sa.Connection, message: OutboxMessage, kind: TimerKind
-    ) -> dict[str, Any]:
+    ) -> Values:
         """Reject now what the outbox would reject when the timer fires."""
         row = row_of(message)
         check_packet_size(connection, [row])
@@ -160,7 +181,8 @@ class TimerRows:
     def _check_handled(self, change: TimerChange) -> None:
         if change.kind is not TimerKind.TIMEOUT or change.message is None:
             return
-        saga, event_type = change.owner[0], change.message.event_type
+        saga = change.owner[0]
+        event_type = change.message.event_type
         if saga not in self.timeouts:
             raise UnitOfWorkError(f"saga {saga} sets a timer: add it to Application(sagas=[...])")
         if event_type not in self.timeouts[saga]:
@@ -172,7 +194,9 @@ class TimerRows:
             _logger.warning(
                 "subscriber %r will not receive the %s that saga %s schedules, because timeouts "
                 "are not published: collect another event in the saga's method",
-                *(subscriber, event_type, saga),
+                subscriber,
+                event_type,
+                saga,
             )
 
 
@@ -181,12 +205,12 @@ def due_time(due: dt.datetime | dt.timedelta, now: dt.datetime) -> dt.datetime:
     return now + due if isinstance(due, dt.timedelta) else utc(due)
 
 
-def primary_key_of(row: Row) -> Row:
+def primary_key_of(row: TimerKey) -> TimerKey:
     """Return a timer's primary key."""
     return {"owner_key": row["owner_key"], "name": row["name"]}
 
 
-def message_in(row: Row) -> OutboxMessage:
+def message_in(row: TimerRow) -> OutboxMessage:
     """Return a timer's message, or raise ``ValueError`` if its row is unreadable."""
     identity = row["message_id"], row["aggregate_type"], row["aggregate_id"], None, 0
     return message_of(

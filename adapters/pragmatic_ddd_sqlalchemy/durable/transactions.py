@@ -60,7 +60,9 @@ class DeliveryTransactions:
     def write(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work`` at READ COMMITTED and commit, again after a conflict."""
         with self._slots:
-            return self._limited(lambda: self._inner.write(lambda it: self._run(it, work)))
+            return self._limited(
+                lambda: self._inner.write(lambda connection: self._run(connection, work))
+            )
 
     def read(self, work: Callable[[sa.Connection], T]) -> T:
         """Run read-only ``work``."""

@@ -5,7 +5,7 @@ import contextlib
 import datetime as dt
 import json
 from collections.abc import Collection, Iterable, Iterator
-from typing import Any
+from typing import Any, NotRequired, TypedDict, cast
 
 import attrs
 import sqlalchemy as sa
@@ -13,7 +13,6 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_dicts
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
 from pragmatic_ddd_sqlalchemy.durable.saga_handler import EARLY_HEADER
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
@@ -24,6 +23,17 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 
+class ChainRow(TypedDict):
+    """The columns that the search reads. The row has its table's others too, for display."""
+
+    aggregate_type: str
+    aggregate_id: str
+    created_at: dt.datetime
+    id: NotRequired[int]  # a timer has none
+    sent_at: NotRequired[dt.datetime | None]  # only in the outbox
+    is_unconfirmed: NotRequired[bool]  # only in the outbox
+
+
 @attrs.define
 class ChainEvent:
     """What the tables hold of one event, without payloads. A purged cause has only its id."""
@@ -31,12 +41,12 @@ class ChainEvent:
     message_id: str
     correlation_id: str | None = None  # None if no row has its headers
     causation_id: str | None = None
-    outbox: Row | None = None
-    timer: Row | None = None
-    deliveries: list[Row] = attrs.Factory(list)
+    outbox: ChainRow | None = None
+    timer: ChainRow | None = None
+    deliveries: list[ChainRow] = attrs.Factory(list)
 
     @property
-    def row(self) -> Row | None:
+    def row(self) -> ChainRow | None:
         """A row with its type, its aggregate and the time of storing."""
         return self.outbox or self.timer or next(iter(self.deliveries), None)
 
@@ -67,21 +77,28 @@ class Chain:
         """Yield each event once, depth first, with a flag per level: whether a sibling follows."""
         ordered = sorted(
             self.events.values(),
-            key=lambda one: one.row["created_at"].timestamp() if one.row else 0,
+            key=lambda event: event.row["created_at"].timestamp() if event.row else 0,
         )
-        effects, seen = collections.defaultdict(list), set()
-        for one in ordered:
-            effects[one.causation_id].append(one)
+        effects = collections.defaultdict(list)
+        seen = set()
+        for candidate in ordered:
+            effects[candidate.causation_id].append(candidate)
         # Events that no root reaches are in a cycle, which is cut at its oldest event.
-        for root in sorted(ordered, key=lambda one: one.causation_id in self.events):
+        for root in sorted(ordered, key=lambda event: event.causation_id in self.events):
             stack: list[tuple[ChainEvent, tuple[bool, ...]]] = [(root, ())]
             while stack:
                 event, levels = stack.pop()
                 if event.message_id not in seen:
                     seen.add(event.message_id)
                     yield event, levels
-                    rest = [one for one in effects[event.message_id] if one.message_id not in seen]
-                    stack += [(one, (*levels, one is not rest[-1])) for one in reversed(rest)]
+                    rest = [
+                        effect
+                        for effect in effects[event.message_id]
+                        if effect.message_id not in seen
+                    ]
+                    stack += [
+                        (effect, (*levels, effect is not rest[-1])) for effect in reversed(rest)
+                    ]
 
 
 def find_chain(
@@ -118,7 +135,8 @@ class _Search:
     chain: Chain
 
     def run(self, until_id: int | None) -> None:
-        chain, given = self.chain, self.chain.correlation_id
+        chain = self.chain
+        given = self.chain.correlation_id
         start = self._load([given])[0]
         window = self._window(start, until_id)
         chain.correlation_id = start.correlation_id or given
@@ -129,13 +147,16 @@ class _Search:
                 found = self._scan(window, CORRELATION_ID, chain.correlation_id) or [effect]
         chain.is_truncated = len(found) > chain.max_events
         found = [*self._load([chain.correlation_id]), *found[: chain.max_events], start]
-        chain.events = {one.message_id: one for one in found if one.row}
-        causes = {one.causation_id for one in found if one.causation_id} - chain.events.keys()
-        chain.events |= {one.message_id: one for one in self._load(sorted(causes))}
+        chain.events = {event.message_id: event for event in found if event.row}
+        causes = {event.causation_id for event in found if event.causation_id} - chain.events.keys()
+        chain.events |= {event.message_id: event for event in self._load(sorted(causes))}
 
     def _window(self, start: ChainEvent, until_id: int | None) -> sa.ColumnElement[bool]:
-        chain, row_id, scalar = self.chain, self.outbox.c.id, self.connection.scalar
-        first, last = sa.select(sa.func.min(row_id)), sa.select(sa.func.max(row_id))
+        chain = self.chain
+        row_id = self.outbox.c.id
+        scalar = self.connection.scalar
+        first = sa.select(sa.func.min(row_id))
+        last = sa.select(sa.func.max(row_id))
         newest = scalar(last) or 0
         if until_id is None and start.outbox:
             before = 0 if start.correlation_id == start.message_id else chain.max_rows // 2
@@ -147,26 +168,30 @@ class _Search:
             chain.newer = (scalar(first.where(row_id > high)) or newest) + chain.max_rows - 1
         stored = sa.select(self.outbox.c.created_at).where(window).limit(1)
         ends = (scalar(stored.order_by(order)) for order in (row_id, row_id.desc()))
-        chain.scanned = tuple(utc(one) for one in ends if one)
+        chain.scanned = tuple(utc(moment) for moment in ends if moment)
         return window
 
     def _scan(self, window: sa.ColumnElement[bool], header: str, value: str) -> list[ChainEvent]:
-        chain, outbox, quoted = self.chain, self.outbox, json.dumps(value)
+        chain = self.chain
+        outbox = self.outbox
+        quoted = json.dumps(value)
         texts = [f'"{header}": {quoted}', f'"{header}":{quoted}']
         texts.append(json.dumps(f'"message_id": {quoted}')[1:-1])  # within EARLY_HEADER
 
         def matches(table: sa.Table) -> sa.ColumnElement[bool]:
             # The first test rejects most rows in a single pass.
             common, *forms = (
-                table.c.headers.contains(one, autoescape=True)
-                for one in (quoted[1:-1].partition("\\")[0], *texts)
+                table.c.headers.contains(text, autoescape=True)
+                for text in (quoted[1:-1].partition("\\")[0], *texts)
             )
             return common & sa.or_(*forms)
 
         def load(query: "sa.Select[Any]") -> list[ChainEvent]:
             events = self._load(self.connection.scalars(query.limit(chain.max_events + 1)).all())
             # SQLite's LIKE ignores case.
-            return [one for one in events if value in (one.correlation_id, one.causation_id)]
+            return [
+                event for event in events if value in (event.correlation_id, event.causation_id)
+            ]
 
         query = sa.select(outbox.c.message_id).where(window, matches(outbox))
         found = load(query.order_by(outbox.c.id))
@@ -176,7 +201,7 @@ class _Search:
             found += load(sa.select(part.c.message_id).where(part.c.flag == 1).distinct())
             if self.connection.scalar(rows.offset(chain.max_rows).limit(1)):
                 chain.partly_scanned.add(name)
-        return list({one.message_id: one for one in found}.values())
+        return list({event.message_id: event for event in found}.values())
 
     def _unfinished(
         self, known: Iterable[ChainEvent]
@@ -184,12 +209,13 @@ class _Search:
         """Yield the queries for the other rows that have headers."""
         if self.durable is None:
             return
-        timers, deliveries = self.durable.tables.timers, self.durable.tables.deliveries
+        timers = self.durable.tables.timers
+        deliveries = self.durable.tables.deliveries
         # The timers of the chain's own aggregates are found however many others there are.
         owners = {
-            hashed_key(self.outbox.name, one.row["aggregate_type"], one.row["aggregate_id"])
-            for one in known
-            if one.row
+            hashed_key(self.outbox.name, event.row["aggregate_type"], event.row["aggregate_id"])
+            for event in known
+            if event.row
         }
         for where in (timers.c.owner_key.in_(owners), sa.true()):
             yield "timers", timers, sa.select(timers.c.message_id).where(where)
@@ -197,7 +223,7 @@ class _Search:
         for dialect in MYSQL:
             query = query.with_hint(deliveries, f"FORCE INDEX ({STATUS_INDEX})", dialect)
         for statuses in ([*BLOCKING, DeliveryStatus.SKIPPED], [DeliveryStatus.PENDING]):
-            chosen = deliveries.c.status.in_([one.value for one in statuses])
+            chosen = deliveries.c.status.in_([status.value for status in statuses])
             yield "unhandled deliveries", deliveries, query.where(chosen)
 
     def _is_own(self, table: sa.Table) -> sa.ColumnElement[bool]:
@@ -209,16 +235,23 @@ class _Search:
         return sa.true() if group is None else table.c.consumer_group == group
 
     def _load(self, ids: Collection[str]) -> list[ChainEvent]:
-        events = {one: ChainEvent(one) for one in ids}
+        events = {message_id: ChainEvent(message_id) for message_id in ids}
 
-        def read(table: sa.Table) -> Iterator[tuple[ChainEvent, Row]]:
-            query = sa.select(*(one for one in table.c if one.name not in ("payload", "traceback")))
+        def read(table: sa.Table) -> Iterator[tuple[ChainEvent, ChainRow]]:
+            query = sa.select(
+                *(column for column in table.c if column.name not in ("payload", "traceback"))
+            )
             query = query.where(table.c.message_id.in_(distinct_keys(ids)), self._is_own(table))
             for row in as_dicts(self.connection.execute(query)) if ids else ():
                 event = events[row["message_id"]]
                 if (headers := row.pop("headers")) is not None and event.correlation_id is None:
                     _set_ids(event, _texts_in(headers))
-                yield event, row | {k: utc(v) for k, v in row.items() if isinstance(v, dt.datetime)}
+                times = {
+                    name: utc(value)
+                    for name, value in row.items()
+                    if isinstance(value, dt.datetime)
+                }
+                yield event, cast("ChainRow", row | times)
 
         for event, row in read(self.outbox):
             event.outbox = row | {"is_unconfirmed": row["sent_at"] == UNCONFIRMED_AT}

@@ -15,7 +15,14 @@ from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.durable.firing import EARLY_EVENT
-from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows, Row
+from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    DeliveryReference,
+    QueueKey,
+    QueueRow,
+    StoredTime,
+    claimed_positions,
+)
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
@@ -26,39 +33,56 @@ from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 _LOCK_TIMEOUT_SECONDS = 10.0
 _LOCK_RETRY_SECONDS = 0.02
 
-# Changes locked deliveries at the given time, and returns those that it changed.
-_Change = Callable[[sa.Connection, dt.datetime, list[Row]], list[Row]]
+
+class _Lease(QueueKey):
+    due_at: StoredTime
+
+
+class _FoundDelivery(DeliveryReference):
+    seq: int | None
+
+
+class _LockedDelivery(DeliveryReference):
+    message_id: str
+    aggregate_type: str
+    status: str
+    takeovers: int
+    last_error: str | None
 
 
 class _Outcome(NamedTuple):
-    changed: list[Row]
-    locked_elsewhere: list[Row]
+    changed: list[_LockedDelivery]
+    locked_elsewhere: list[_FoundDelivery]
+
+
+# Changes locked deliveries at the given time, and returns those that it changed.
+_Change = Callable[[sa.Connection, dt.datetime, list[_LockedDelivery]], list[_LockedDelivery]]
 
 
 class DeliveryChanges:
-    """Changes one batch of rows, given with ``id`` and ``queue_key``, except the claimed ones."""
+    """Changes one batch of deliveries, except the claimed ones."""
 
     def __init__(self, transactions: ITransactions, sql: SubscriberSql) -> None:
-        self._transactions, self._name = transactions, sql.name
+        self._transactions = transactions
+        self._name = sql.name
         self._subscriptions = SubscriptionRows(sql.tables.subscriptions, sql.group)
-        self._queues, self._sql = QueueRows(sql.tables), BatchSql(sql.tables.deliveries)
-        self._leases = BatchSql(sql.tables.queues).select("queue_key due_at", by="queue_key")
+        self._queues = QueueRows(sql.tables)
+        self._sql = BatchSql(sql.tables.deliveries)
+        self._leases = BatchSql(sql.tables.queues).select(_Lease, by="queue_key")
         self._timers = sql.tables.timers
-        self._find = self._sql.select("id queue_key seq", by="id")
-        self._at = self._sql.select("id queue_key", by="queue_key seq", index=QUEUE_INDEX)
-        self._lock = self._sql.select(
-            "id queue_key message_id aggregate_type status takeovers last_error",
-            by="id",
-            skip_locked=True,
-        )
+        self._find = self._sql.select(_FoundDelivery, by="id")
+        self._at = self._sql.select(DeliveryReference, by="queue_key seq", index=QUEUE_INDEX)
+        self._lock = self._sql.select(_LockedDelivery, by="id", skip_locked=True)
 
-    def replay(self, rows: Sequence[Row]) -> int:
+    def replay(self, rows: Sequence[DeliveryReference]) -> int:
         """Make dead letters PENDING, and retries due. ``takeovers`` stays, because it fences."""
 
-        def change(connection: sa.Connection, now: dt.datetime, locked: list[Row]) -> list[Row]:
+        def change(
+            connection: sa.Connection, now: dt.datetime, locked: list[_LockedDelivery]
+        ) -> list[_LockedDelivery]:
             at = time_text(connection, now)
-            dead = [one for one in locked if one["status"] == DeliveryStatus.FAILED]
-            retries = [one for one in locked if one["status"] == DeliveryStatus.RETRYING]
+            dead = [row for row in locked if row["status"] == DeliveryStatus.FAILED]
+            retries = [row for row in locked if row["status"] == DeliveryStatus.RETRYING]
             counters = dict.fromkeys(("attempts", "failures", "is_started"), 0)
             self._set(connection, dead, status="PENDING", due_at=at, status_at=at, **counters)
             self._set(connection, retries, due_at=at)
@@ -66,38 +90,53 @@ class DeliveryChanges:
 
         return self._run(change, rows, wakes_dependents=False)
 
-    def skip(self, note: str, rows: Sequence[Row]) -> int:
+    def skip(self, note: str, rows: Sequence[DeliveryReference]) -> int:
         """Make dead letters and retries SKIPPED. They keep their payload until the purge."""
 
-        def change(connection: sa.Connection, now: dt.datetime, locked: list[Row]) -> list[Row]:
-            values = {"status": "SKIPPED", "seq": None, "status_at": time_text(connection, now)}
-            skipped = [one | values for one in locked if one["status"] in BLOCKING]
-            for one in skipped:
-                one["last_error"] = truncated(f"{note}; {one['last_error']}", MAX_ERROR_LENGTH)
-            self._sql.update("status seq status_at last_error").execute(connection, skipped)
+        def change(
+            connection: sa.Connection, now: dt.datetime, locked: list[_LockedDelivery]
+        ) -> list[_LockedDelivery]:
+            skipped = [row for row in locked if row["status"] in BLOCKING]
+            changes = [
+                {
+                    "id": row["id"],
+                    "status": DeliveryStatus.SKIPPED.value,
+                    "seq": None,
+                    "status_at": time_text(connection, now),
+                    "last_error": truncated(f"{note}; {row['last_error']}", MAX_ERROR_LENGTH),
+                }
+                for row in skipped
+            ]
+            self._sql.update("status seq status_at last_error").execute(connection, changes)
             self._delete_timers(connection, skipped)
             return skipped
 
         return self._run(change, rows, wakes_dependents=True)
 
-    def delete(self, rows: Sequence[Row]) -> int:
+    def delete(self, rows: Sequence[DeliveryReference]) -> int:
         """Delete unfinished deliveries."""
 
-        def change(connection: sa.Connection, _: dt.datetime, locked: list[Row]) -> list[Row]:
-            self._sql.delete().execute(connection, [{"id": one["id"]} for one in locked])
+        def change(
+            connection: sa.Connection, _: dt.datetime, locked: list[_LockedDelivery]
+        ) -> list[_LockedDelivery]:
+            self._sql.delete().execute(connection, [{"id": row["id"]} for row in locked])
             self._delete_timers(connection, locked)
             return locked
 
         return self._run(change, rows, wakes_dependents=True)
 
-    def _delete_timers(self, connection: sa.Connection, rows: Sequence[Row]) -> None:
+    def _delete_timers(self, connection: sa.Connection, rows: Sequence[_LockedDelivery]) -> None:
         """Delete the fired timers that a saga would have deleted when it handled these."""
-        kinds, table = (self._name, EARLY_EVENT), self._timers
-        if ids := [one["message_id"] for one in rows if one["aggregate_type"] in kinds]:
+        kinds = (self._name, EARLY_EVENT)
+        table = self._timers
+        if ids := [row["message_id"] for row in rows if row["aggregate_type"] in kinds]:
             connection.execute(sa.delete(table).where(table.c.message_id.in_(ids)))
 
-    def _run(self, change: _Change, rows: Sequence[Row], *, wakes_dependents: bool) -> int:
-        count, deadline = 0, time.monotonic() + _LOCK_TIMEOUT_SECONDS
+    def _run(
+        self, change: _Change, rows: Sequence[DeliveryReference], *, wakes_dependents: bool
+    ) -> int:
+        count = 0
+        deadline = time.monotonic() + _LOCK_TIMEOUT_SECONDS
         to_wake: set[str] = set()
         while True:
             changed, rows = self._transactions.write(functools.partial(self._try, change, rows))
@@ -114,55 +153,63 @@ class DeliveryChanges:
             )
         return count
 
-    def _try(self, change: _Change, rows: Sequence[Row], connection: sa.Connection) -> _Outcome:
+    def _try(
+        self, change: _Change, rows: Sequence[DeliveryReference], connection: sa.Connection
+    ) -> _Outcome:
         now = self._subscriptions.read(connection).now
-        queues, busy = self._queues.lock(connection, {one["queue_key"] for one in rows})
+        queues, busy = self._queues.lock(connection, {row["queue_key"] for row in rows})
         self._end_expired_claims(connection, now, queues)
         wanted = [
-            one
-            for one in self._find.fetch(connection, rows)
-            if one["seq"] is not None and one["seq"] not in _claimed(queues.get(one["queue_key"]))
+            row
+            for row in self._find.fetch(connection, rows)
+            if row["seq"] is not None and row["seq"] not in _claimed(queues.get(row["queue_key"]))
         ]
-        free = [one for one in wanted if one["queue_key"] not in busy]
-        locked = {one["id"]: one for one in self._lock.fetch(connection, free)}
+        free = [row for row in wanted if row["queue_key"] not in busy]
+        locked = {row["id"]: row for row in self._lock.fetch(connection, free)}
         changed = change(connection, now, list(locked.values()))
         self._reschedule_unclaimed(connection, queues)
-        return _Outcome(changed, [one for one in wanted if one["id"] not in locked])
+        return _Outcome(changed, [row for row in wanted if row["id"] not in locked])
 
     def _end_expired_claims(
-        self, connection: sa.Connection, now: dt.datetime, queues: dict[str, Row]
+        self, connection: sa.Connection, now: dt.datetime, queues: dict[str, QueueRow]
     ) -> None:
         """Fence their owners, as a takeover does. No process may be left to take these over."""
-        claimed = [{"queue_key": key} for key, one in queues.items() if one["claim_token"]]
+        claimed = [{"queue_key": key} for key, queue in queues.items() if queue["claim_token"]]
         for lease in self._leases.fetch(connection, claimed):
             if utc(lease["due_at"]) > now:
                 continue
             queue = queues[lease["queue_key"]]
-            positions = [{"queue_key": queue["queue_key"], "seq": one} for one in _claimed(queue)]
-            found = self._at.fetch(connection, positions)
+            found = self._at.fetch(connection, claimed_positions(queue))
             if len(locked := self._lock.fetch(connection, found)) == len(found):
-                fenced = [{"id": one["id"], "takeovers": one["takeovers"] + 1} for one in locked]
+                fenced = [{"id": row["id"], "takeovers": row["takeovers"] + 1} for row in locked]
                 self._sql.update("takeovers").execute(connection, fenced)
-                queue.update(claimed=0, claim_token=None)
+                queue["claimed"] = 0
+                queue["claim_token"] = None
 
-    def _wake(self, finished: Sequence[Row], keys: set[str], connection: sa.Connection) -> set[str]:
+    def _wake(
+        self, finished: Sequence[_LockedDelivery], keys: set[str], connection: sa.Connection
+    ) -> set[str]:
         """Reschedule ``keys`` and the dependents' queues. Return the keys that are locked."""
         group = self._subscriptions.read(connection)
         if names := group.dependents().get(self._name):
-            ids = (one["message_id"] for one in finished)
+            ids = (row["message_id"] for row in finished)
             found = self._queues.unfinished(connection, group.name, ids)
             keys = keys | {key for (_, name), key in found.items() if name in names}
         queues, busy = self._queues.lock(connection, keys)
         self._reschedule_unclaimed(connection, queues)
         return busy
 
-    def _reschedule_unclaimed(self, connection: sa.Connection, queues: dict[str, Row]) -> None:
-        self._queues.reschedule(connection, [q for q in queues.values() if not q["claim_token"]])
+    def _reschedule_unclaimed(self, connection: sa.Connection, queues: dict[str, QueueRow]) -> None:
+        self._queues.reschedule(
+            connection, [queue for queue in queues.values() if not queue["claim_token"]]
+        )
 
-    def _set(self, connection: sa.Connection, rows: Sequence[Row], **values: object) -> None:
-        changes = [{"id": one["id"], **values} for one in rows]
+    def _set(
+        self, connection: sa.Connection, rows: Sequence[_LockedDelivery], **values: object
+    ) -> None:
+        changes = [{"id": row["id"], **values} for row in rows]
         self._sql.update(" ".join(values)).execute(connection, changes)
 
 
-def _claimed(queue: Row | None) -> range:
+def _claimed(queue: QueueRow | None) -> range:
     return range(queue["head"], queue["head"] + queue["claimed"]) if queue else range(0)

@@ -4,15 +4,15 @@ import datetime as dt
 import functools
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, safe_repr
 from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, as_rows
+from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, SagaRow, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.operations.cursors import Position, cursor_of, is_after, position_of
 from pragmatic_ddd_sqlalchemy.operations.saga_state import read_state
@@ -28,9 +28,20 @@ from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 T = TypeVar("T")
 
 _UNFINISHED = (SagaStatus.RUNNING, SagaStatus.WAITING)
-_TIMES = ("created_at", "updated_at", "status_at")
-_UNSTARTED = {"status": SagaStatus.WAITING, "correlation_id": None, "handled": 0, "ignored": 0}
 _MAX_DETAILS = 1000
+
+
+class _FailingKey(TypedDict):
+    """The failed deliveries of one instance: the oldest one's time, and the newest one's id."""
+
+    subscriber: str
+    saga_key: str
+    since: StoredTime
+    id: int
+
+
+class _DeliveryError(DeliveryId):
+    last_error: str | None
 
 
 @attrs.frozen(kw_only=True)
@@ -111,7 +122,8 @@ class SagaOperations:
     def __init__(self, subscribers: SubscriberOperations, rows: TimerRows | None = None) -> None:
         self._timers = TimerOperations(subscribers, rows)
         self._rows = rows or TimerRows(subscribers.tables, subscribers.store)
-        self._table, self._deliveries = subscribers.tables.sagas, subscribers.tables.deliveries
+        self._table = subscribers.tables.sagas
+        self._deliveries = subscribers.tables.deliveries
         self._group = subscribers.group
         self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
 
@@ -119,13 +131,17 @@ class SagaOperations:
         """Return the backlog of each saga. Its cost does not grow with completed instances."""
 
         def read(connection: sa.Connection) -> list[SagaSummary]:
-            rows, failing = self._rows, self._failing(connection).values()
-            counts = Counter(one["saga_type"] for one in failing)
+            rows = self._rows
+            failing = self._failing(connection).values()
+            counts = Counter(failure["subscriber"] for failure in failing)
             names = {*self._names(connection), *counts, *rows.timeouts}
             found = rows.sagas.backlogs(
                 connection, rows.outbox, names, rows.database_time(connection)
             )
-            return [SagaSummary(**attrs.asdict(one), failing=counts[one.name]) for one in found]
+            return [
+                SagaSummary(**attrs.asdict(backlog), failing=counts[backlog.name])
+                for backlog in found
+            ]
 
         return self._read(read) or []
 
@@ -156,20 +172,24 @@ class SagaOperations:
             check_type("older_than", older_than, dt.timedelta)
             if older_than < dt.timedelta():
                 raise ValueError(f"older_than must not be negative, got {safe_repr(older_than)}")
-        chosen = {SagaStatus(one) for one in checked_ids("statuses", statuses)}
+        chosen = {SagaStatus(status) for status in checked_ids("statuses", statuses)}
         chosen = chosen or set(SagaStatus if failing else _UNFINISHED)
-        position, order = position_of(after), (self._table.c.status_at, self._table.c.owner_key)
+        position = position_of(after)
+        order = (self._table.c.status_at, self._table.c.owner_key)
         query = sa.select(self._table).where(is_after(*order, position)).order_by(*order)
 
         def read(connection: sa.Connection) -> SagaPage:
-            now, failures = self._rows.database_time(connection), self._failing(connection)
+            now = self._rows.database_time(connection)
+            failures = self._failing(connection)
             found = self._instances(connection, failures, failures)
             names = self._names(connection) if saga_type is None else distinct_keys([saga_type])
             for name in () if failing else names:
                 for status in chosen:  # the index is ordered within each
-                    one = query.filter_by(outbox=self._rows.outbox, saga_type=name)
-                    first = connection.execute(one.filter_by(status=status.value).limit(limit + 1))
-                    found |= {row["owner_key"]: row for row in as_dicts(first)}
+                    of_saga = query.filter_by(outbox=self._rows.outbox, saga_type=name)
+                    first = connection.execute(
+                        of_saga.filter_by(status=status.value).limit(limit + 1)
+                    )
+                    found |= {row["owner_key"]: row for row in as_rows(SagaRow, first)}
             rows = [
                 row
                 for row in sorted(found.values(), key=_position)
@@ -187,7 +207,7 @@ class SagaOperations:
         """Return an instance with its current state, or ``None`` if it is unknown or purged."""
         check_type("saga_type", saga_type, str)
         check_type("key", key, str)
-        if not all(one and distinct_keys([one]) for one in (saga_type, key)):
+        if not all(text and distinct_keys([text]) for text in (saga_type, key)):
             return None
         if (found := self._read(functools.partial(self._find, saga_type, key))) is None:
             return None
@@ -201,13 +221,14 @@ class SagaOperations:
             state=None if isinstance(state, str) else state,
             state_problem=state if isinstance(state, str) else None,
             timers=self._timers.search(owned, limit=_MAX_DETAILS).entries,
-            failures=tuple(SagaFailure(**one) for one in failures),
+            failures=tuple(failures),
         )
 
     def _find(
         self, name: str, key: str, connection: sa.Connection
-    ) -> tuple[Row, SagaEntry, list[Row]] | None:
-        columns, own = self._deliveries.c, {"subscriber": name, "saga_key": key}
+    ) -> tuple[SagaRow, SagaEntry, list[SagaFailure]] | None:
+        columns = self._deliveries.c
+        own = {"subscriber": name, "saga_key": key}
         failures = self._failing(connection, **own)
         for row in self._instances(connection, [self._rows.key_of((name, key))], failures).values():
             (entry,) = self._entries(
@@ -216,12 +237,14 @@ class SagaOperations:
             copied = columns["message_id", "event_type", "status", "attempts", "last_error"]
             query = self._select_failures(*copied, columns.consumer_group.label("group"))
             query = query.filter_by(**own).order_by((columns.id + 0).desc()).limit(_MAX_DETAILS)
-            return row, entry, as_dicts(connection.execute(query))
+            found = as_dicts(connection.execute(query))
+            return row, entry, [SagaFailure(**fields) for fields in found]
         return None
 
     def _names(self, connection: sa.Connection) -> Iterator[str]:
         """Step through the index, because DISTINCT would read every instance."""
-        column, name = self._table.c.saga_type, ""
+        column = self._table.c.saga_type
+        name = ""
         query = sa.select(column).filter_by(outbox=self._rows.outbox).order_by(column).limit(1)
         while name := connection.scalar(query.where(column > name)) or "":
             yield name
@@ -231,46 +254,84 @@ class SagaOperations:
         query = by_status(table, BLOCKING, *columns).where(table.c.saga_key.is_not(None))
         return query.where(table.c.consumer_group == self._group) if self._group else query
 
-    def _failing(self, connection: sa.Connection, **only: str) -> dict[str, Row]:
-        """Return a stand-in for each failing instance, because a failed start leaves no row."""
-        columns, found = self._deliveries.c, {}
+    def _failing(self, connection: sa.Connection, **only: str) -> dict[str, _FailingKey]:
+        """Return the keys that have a retry or a dead letter, by ``owner_key``."""
+        columns = self._deliveries.c
         keys = columns.subscriber, columns.saga_key
         totals = sa.func.min(columns.created_at).label("since"), sa.func.max(columns.id).label("id")
         query = self._select_failures(*keys, *totals).filter_by(**only).group_by(*keys)
-        for row in as_dicts(connection.execute(query)):
-            owner = self._rows.key_of((row["subscriber"], row["saga_key"]))
-            identity = {"owner_key": owner, "saga_type": row["subscriber"]}
-            found[owner] = row | identity | _UNSTARTED | dict.fromkeys(_TIMES, row["since"])
-        return found
+        return {
+            self._rows.key_of((row["subscriber"], row["saga_key"])): row
+            for row in as_rows(_FailingKey, connection.execute(query))
+        }
 
     def _instances(
-        self, connection: sa.Connection, keys: Collection[str], failures: dict[str, Row]
-    ) -> dict[str, Row]:
-        select = BatchSql(self._table).select(" ".join(self._table.c.keys()), by="owner_key")
+        self, connection: sa.Connection, keys: Collection[str], failures: Mapping[str, _FailingKey]
+    ) -> dict[str, SagaRow]:
+        select = BatchSql(self._table).select(SagaRow, by="owner_key")
         rows = select.fetch(connection, [{"owner_key": key} for key in keys])
-        return failures | {row["owner_key"]: row for row in rows}
+        unstarted = {key: self._unstarted(key, failure) for key, failure in failures.items()}
+        return unstarted | {row["owner_key"]: row for row in rows}
+
+    def _unstarted(self, owner_key: str, failure: _FailingKey) -> SagaRow:
+        """Return a stand-in for an instance, because a failed start leaves no row."""
+        return SagaRow(
+            owner_key=owner_key,
+            outbox=self._rows.outbox,
+            saga_type=failure["subscriber"],
+            saga_key=failure["saga_key"],
+            state_table="",
+            state_schema=None,
+            status=SagaStatus.WAITING,
+            correlation_id=None,
+            handled=0,
+            ignored=0,
+            early=0,
+            created_at=failure["since"],
+            updated_at=failure["since"],
+            status_at=failure["since"],
+        )
 
     def _entries(
-        self, connection: sa.Connection, rows: list[Row], failures: dict[str, Row], now: dt.datetime
+        self,
+        connection: sa.Connection,
+        rows: list[SagaRow],
+        failures: Mapping[str, _FailingKey],
+        now: dt.datetime,
     ) -> Iterator[SagaEntry]:
-        ids = [failures.get(row["owner_key"], {}).get("id") for row in rows]
-        select = BatchSql(self._deliveries).select("id last_error", by="id")
-        found = select.fetch(connection, [{"id": one} for one in ids if one is not None])
-        errors = {one["id"]: one["last_error"] for one in found}
-        for row, delivery in zip(rows, ids, strict=True):
-            values = {it: row[it] for it in ("saga_type", "correlation_id", "handled", "ignored")}
-            values |= {name: utc(row[name]) for name in _TIMES}
-            values |= {"key": row["saga_key"], "status": SagaStatus(row["status"])}
-            yield SagaEntry(age=_age(row, now), last_error=errors.get(delivery), **values)
+        owners = {
+            failures[row["owner_key"]]["id"]: row["owner_key"]
+            for row in rows
+            if row["owner_key"] in failures
+        }
+        select = BatchSql(self._deliveries).select(_DeliveryError, by="id")
+        found = select.fetch(connection, [DeliveryId(id=row_id) for row_id in owners])
+        errors = {owners[delivery["id"]]: delivery["last_error"] for delivery in found}
+        for row in rows:
+            yield SagaEntry(
+                saga_type=row["saga_type"],
+                key=row["saga_key"],
+                status=SagaStatus(row["status"]),
+                age=_age(row, now),
+                correlation_id=row["correlation_id"],
+                handled=row["handled"],
+                ignored=row["ignored"],
+                created_at=utc(row["created_at"]),
+                updated_at=utc(row["updated_at"]),
+                status_at=utc(row["status_at"]),
+                last_error=errors.get(row["owner_key"]),
+            )
 
     def _read(self, work: Callable[[sa.Connection], T]) -> T | None:
         tables = self._table, self._deliveries
-        return self._transactions.read(lambda it: work(it) if has_tables(tables, it) else None)
+        return self._transactions.read(
+            lambda connection: work(connection) if has_tables(tables, connection) else None
+        )
 
 
-def _position(row: Row) -> Position:
+def _position(row: SagaRow) -> Position:
     return utc(row["status_at"]), row["owner_key"]
 
 
-def _age(row: Row, now: dt.datetime) -> dt.timedelta:
+def _age(row: SagaRow, now: dt.datetime) -> dt.timedelta:
     return max(now - utc(row["status_at"]), dt.timedelta())

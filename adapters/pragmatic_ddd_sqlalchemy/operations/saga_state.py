@@ -9,12 +9,14 @@ from typing import Any
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.events.retries import error_line
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow
 
 
-def read_state(instance: Row, connection: sa.Connection) -> dict[str, object] | str:
+def read_state(instance: SagaRow, connection: sa.Connection) -> dict[str, object] | str:
     """Return the columns of an instance's row as JSON values, or why they cannot be read."""
-    name, schema, key = instance["state_table"], instance["state_schema"], instance["saga_key"]
+    name = instance["state_table"]
+    schema = instance["state_schema"]
+    key = instance["saga_key"]
     try:
         table = sa.Table(
             name, sa.MetaData(), schema=schema, autoload_with=connection, resolve_fks=False
@@ -24,7 +26,7 @@ def read_state(instance: Row, connection: sa.Connection) -> dict[str, object] | 
         (column,) = table.primary_key
         for value in _stored_forms(column, key):
             for row in connection.execute(sa.select(table).where(column == value)).mappings().all():
-                return {str(field): _json_value(one) for field, one in row.items()}
+                return {str(field): _json_value(member) for field, member in row.items()}
     except sa.exc.NoSuchTableError:
         return f"table {name} does not exist"
     except (sa.exc.SQLAlchemyError, TypeError, ValueError) as error:
@@ -47,7 +49,7 @@ def _stored_forms(column: sa.Column[Any], key: str) -> list[object]:
 
 def _json_value(value: object) -> object:
     if isinstance(value, dict):
-        return {name: _json_value(one) for name, one in value.items()}
+        return {name: _json_value(member) for name, member in value.items()}
     if isinstance(value, list):
         return list(map(_json_value, value))
     if isinstance(value, dt.date | dt.time):

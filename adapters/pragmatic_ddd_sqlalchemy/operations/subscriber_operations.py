@@ -5,7 +5,7 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+from typing import Any, TypedDict
 
 import attrs
 import sqlalchemy as sa
@@ -21,8 +21,15 @@ from pragmatic_ddd.application.durable.monitor import HEARTBEAT_INTERVAL
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts
-from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows, Row
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, RowT, as_rows, column_names
+from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    DeliveryId,
+    DeliveryReference,
+    DeliveryRow,
+    StoredTime,
+    delivered_message,
+)
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, durable_tables
 from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
@@ -38,19 +45,27 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     known_subscribers,
     subscriber_statuses,
 )
-from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, distinct_keys, message_of, utc
+from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
 
 _EVERYTHING = MessageFilter()
-_IDENTITY = CLAIMED_COLUMNS[CLAIMED_COLUMNS.index("message_id") : CLAIMED_COLUMNS.index("payload")]
 _SERVED_WITHIN = 3 * HEARTBEAT_INTERVAL
 # A transaction that read the subscription before its removal may still store events for it.
 _INTAKE_SECONDS = 1.0
 # No index covers the event name, so a removal reads the ids of many batches in one scan.
 _BATCHES_PER_SCAN = 200
+
+
+class _DeadLetterRow(TypedDict):
+    message_id: str
+    event_type: str
+    aggregate_type: str
+    aggregate_id: str
+    last_error: str | None
+    status_at: StoredTime
 
 
 @attrs.frozen(kw_only=True)
@@ -141,7 +156,7 @@ class SubscriberOperations:
         """
         check_count("limit", limit)
         return self._transactions.read(
-            lambda it: list(subscriber_statuses(self.tables, self.group, limit, it))
+            lambda connection: list(subscriber_statuses(self.tables, self.group, limit, connection))
         )
 
     def with_dead_letters(self) -> list[str]:
@@ -174,9 +189,11 @@ class SubscriberOperations:
         self, statuses: Collection[str], *, registered: bool = True
     ) -> list[tuple[str, str]]:
         known = self._transactions.read(
-            lambda it: known_subscribers(self.tables, it, registered=registered, statuses=statuses)
+            lambda connection: known_subscribers(
+                self.tables, connection, registered=registered, statuses=statuses
+            )
         )
-        return [one for one in known if self.group in (None, one[0])]
+        return [pair for pair in known if self.group in (None, pair[0])]
 
     @property
     def _transactions(self) -> StoreTransactions:
@@ -197,8 +214,11 @@ class DeliveryOperations:
     def __init__(
         self, transactions: StoreTransactions, sql: SubscriberSql, batch_size: int
     ) -> None:
-        self.group, self.name = sql.group, sql.name
-        self._transactions, self._sql, self._batch_size = transactions, sql, batch_size
+        self.group = sql.group
+        self.name = sql.name
+        self._transactions = transactions
+        self._sql = sql
+        self._batch_size = batch_size
         self._table = sql.tables.deliveries
         self._subscriptions = SubscriptionRows(sql.tables.subscriptions, sql.group)
         self._changes = DeliveryChanges(transactions, sql)
@@ -217,7 +237,7 @@ class DeliveryOperations:
         Without ``statuses``, or with DONE, it may read all rows of the subscriber.
         """
         check_count("limit", limit)
-        chosen = [DeliveryStatus(one) for one in checked_ids("statuses", statuses)]
+        chosen = [DeliveryStatus(status) for status in checked_ids("statuses", statuses)]
         row_id = self._table.c.id
         query = self._select(where, chosen or list(DeliveryStatus), row_id)
         if after_id is not None:
@@ -225,7 +245,8 @@ class DeliveryOperations:
             query = query.where(row_id < after_id if newest_first else row_id > after_id)
         # Without "+ 0", the planner may look for unfinished rows along the primary key.
         order = row_id + 0 if chosen and DeliveryStatus.DONE not in chosen else row_id
-        rows = self._rows(query.order_by(order.desc() if newest_first else order).limit(limit + 1))
+        query = query.order_by(order.desc() if newest_first else order)
+        rows = self._rows(DeliveryId, query.limit(limit + 1))
         return DeliveryPage(
             entries=self._entries(rows[:limit]),
             next_after_id=rows[limit - 1]["id"] if len(rows) > limit else None,
@@ -245,7 +266,9 @@ class DeliveryOperations:
             queue = sa.select(self._table.c.id).where(self._table.c.queue_key == row["queue_key"])
             earlier = queue.where(row_id < row["id"]).order_by(row_id.desc()).limit(context)
             later = queue.where(row_id > row["id"]).order_by(row_id).limit(context)
-            timeline = self._entries([*self._rows(earlier)[::-1], row, *self._rows(later)])
+            timeline = self._entries(
+                [*self._rows(DeliveryId, earlier)[::-1], row, *self._rows(DeliveryId, later)]
+            )
             for entry in timeline:
                 if entry.id == row["id"]:
                     names = self._transactions.read(functools.partial(self._waits_for, entry))
@@ -258,17 +281,19 @@ class DeliveryOperations:
         """Return the oldest ``limit`` matching dead letters, such as for ``group_by_error``."""
         check_count("limit", limit)
         columns = self._table.c
-        names = "message_id", "event_type", "aggregate_type", "aggregate_id"
-        selected = columns[(*names, "last_error", "status_at")]
+        selected = columns[column_names(_DeadLetterRow)]
         query = self._select(where, [DeliveryStatus.FAILED], *selected)
         return [
             DeadLetterSummary(
                 id=row["message_id"],
                 error=row["last_error"] or "",
                 at=utc(row["status_at"]),
-                **{name: row[name] for name in names},
+                message_id=row["message_id"],
+                event_type=row["event_type"],
+                aggregate_type=row["aggregate_type"],
+                aggregate_id=row["aggregate_id"],
             )
-            for row in self._rows(query.order_by(columns.status_at).limit(limit))
+            for row in self._rows(_DeadLetterRow, query.order_by(columns.status_at).limit(limit))
         ]
 
     def dead_letter_ids(
@@ -278,7 +303,7 @@ class DeliveryOperations:
         statuses = BLOCKING if include_retrying else [DeliveryStatus.FAILED]
         query = self._select(where, statuses, self._table.c.message_id)
         query = query.order_by(self._table.c.id + 0)
-        return self._transactions.read(lambda it: list(it.scalars(query)))
+        return self._transactions.read(lambda connection: list(connection.scalars(query)))
 
     def replay(
         self, messages: MessageFilter | Iterable[str], *, on_progress: Progress = no_progress
@@ -346,22 +371,27 @@ class DeliveryOperations:
             SubscriptionError: A process has served it in the last 30 seconds or has claimed one
                 of the deliveries, or it does not subscribe to ``event_type``.
         """
-        where, columns = MessageFilter(event_type=event_type), self._table.c
+        where = MessageFilter(event_type=event_type)
+        columns = self._table.c
         check = functools.partial(self._check_unserved, event_type)
         registered = self._transactions.read(check)
-        (total,) = self._rows(self._select(where, UNFINISHED, sa.func.count().label("found")))
-        if event_type is not None and event_type not in registered and not total["found"]:
+        count = self._select(where, UNFINISHED, sa.func.count())
+        total: int = self._transactions.read(
+            lambda connection: connection.execute(count).scalar_one()
+        )
+        if event_type is not None and event_type not in registered and not total:
             raise SubscriptionError(
                 f"subscriber {self.name!r} does not subscribe to {event_type!r}; it subscribes to "
                 + (", ".join(sorted(registered)) or "nothing")
             )
         if dry_run:
-            return int(total["found"])
+            return total
 
-        def sweep(query: "sa.Select[Any]", delete: Callable[[list[Row]], int]) -> int:
-            deleted, limit = 0, self._batch_size * _BATCHES_PER_SCAN
+        def sweep(query: "sa.Select[Any]", delete: Callable[[list[DeliveryReference]], int]) -> int:
+            deleted = 0
+            limit = self._batch_size * _BATCHES_PER_SCAN
             while True:
-                rows = self._rows(query.limit(limit))
+                rows = self._rows(DeliveryReference, query.limit(limit))
                 for start in range(0, max(len(rows), 1), self._batch_size):  # at least one check
                     self._transactions.read(check)
                     deleted += delete(rows[start : start + self._batch_size])
@@ -369,11 +399,12 @@ class DeliveryOperations:
                     return deleted
 
         # The subscription goes last, so that an interrupted removal stays visible.
-        unfinished = self._select(where, UNFINISHED, columns.id, columns.queue_key)
+        reference = columns[column_names(DeliveryReference)]
+        unfinished = self._select(where, UNFINISHED, *reference)
         drop = functools.partial(self._delete_unfinished, on_progress)
         dropped = sweep(unfinished, drop)
         if event_type is None or registered <= {event_type}:
-            sweep(self._sql.select(FINISHED, columns.id), self._delete_finished)
+            sweep(self._sql.select(FINISHED, *reference), self._delete_finished)
         self._transactions.write(functools.partial(self._unregister, event_type))
         time.sleep(_INTAKE_SECONDS)
         dropped += sweep(unfinished, drop)
@@ -385,14 +416,19 @@ class DeliveryOperations:
             return ()
         message = entry.message
         found = self._subscriptions.read(connection).registrations(message.event_type)
-        needed = {name for one in found if one.subscriber == self.name for name in one.depends_on}
+        needed = {
+            name
+            for registration in found
+            if registration.subscriber == self.name
+            for name in registration.depends_on
+        }
         rows = QueueRows(self._sql.tables).unfinished(connection, self.group, [message.message_id])
         return tuple(sorted(name for _, name in rows if name in needed))
 
     def _check_unserved(self, event_type: str | None, connection: sa.Connection) -> set[str]:
         """Raise if a process serves the subscription. Return the registered event names."""
         group = self._subscriptions.read(connection)
-        rows = [one for one in group.rows if one["subscriber"] == self.name]
+        rows = [row for row in group.rows if row["subscriber"] == self.name]
         for row in rows:
             age = group.now - utc(row["served_at"])
             if event_type in (None, row["event_type"]) and age < _SERVED_WITHIN:
@@ -409,7 +445,7 @@ class DeliveryOperations:
         only = [] if event_type is None else [table.c.event_type == event_type]
         connection.execute(sa.delete(table).where(self._sql.owns(table), *only))
 
-    def _delete_unfinished(self, on_progress: Progress, rows: list[Row]) -> int:
+    def _delete_unfinished(self, on_progress: Progress, rows: list[DeliveryReference]) -> int:
         on_progress(count := self._changes.delete(rows))
         if count < len(rows):
             raise SubscriptionError(
@@ -418,13 +454,15 @@ class DeliveryOperations:
             )
         return count
 
-    def _delete_finished(self, rows: list[Row]) -> int:
-        self._transactions.write(lambda it: BatchSql(self._table).delete().execute(it, rows))
+    def _delete_finished(self, rows: list[DeliveryReference]) -> int:
+        self._transactions.write(
+            lambda connection: BatchSql(self._table).delete().execute(connection, rows)
+        )
         return len(rows)
 
     def _update(self, **values: object) -> None:
         if not self._transactions.write(
-            lambda it: self._subscriptions.update(it, self.name, **values)
+            lambda connection: self._subscriptions.update(connection, self.name, **values)
         ):
             raise SubscriptionError(f"subscriber {self.name!r} is no longer registered")
 
@@ -440,33 +478,36 @@ class DeliveryOperations:
         conditions = FilterSql(self._table, self._transactions.engine.dialect).conditions(where)
         return self._sql.select(statuses, *columns).where(*conditions)
 
-    def _rows(self, query: "sa.Select[Any]") -> list[Row]:
-        return self._transactions.read(lambda it: as_dicts(it.execute(query)))
-
-    def _locate(self, message_ids: Iterable[str]) -> list[Row]:
-        own = {"consumer_group": self.group, "subscriber": self.name}
-        keys = [{"message_id": one, **own} for one in distinct_keys(message_ids)]
-        select = BatchSql(self._table).select(
-            "id queue_key", by="message_id consumer_group subscriber", index=MESSAGE_INDEX
+    def _rows(self, row_type: type[RowT], query: "sa.Select[Any]") -> list[RowT]:
+        return self._transactions.read(
+            lambda connection: as_rows(row_type, connection.execute(query))
         )
-        return self._transactions.read(lambda it: select.fetch(it, keys))
 
-    def _entries(self, rows: Sequence[Row]) -> tuple[DeliveryEntry, ...]:
-        ids = [one["id"] for one in rows]
+    def _locate(self, message_ids: Iterable[str]) -> list[DeliveryReference]:
+        own = {"consumer_group": self.group, "subscriber": self.name}
+        keys = [{"message_id": message_id, **own} for message_id in distinct_keys(message_ids)]
+        select = BatchSql(self._table).select(
+            DeliveryReference, by="message_id consumer_group subscriber", index=MESSAGE_INDEX
+        )
+        return self._transactions.read(lambda connection: select.fetch(connection, keys))
+
+    def _entries(self, rows: Sequence[DeliveryId]) -> tuple[DeliveryEntry, ...]:
+        ids = [row["id"] for row in rows]
         query = sa.select(self._table).where(self._table.c.id.in_(ids))
-        found = {one["id"]: one for one in self._rows(query)}
-        return tuple(_entry_of(found[one]) for one in ids if one in found)
+        found = {row["id"]: row for row in self._rows(DeliveryRow, query)}
+        return tuple(_entry_of(found[row_id]) for row_id in ids if row_id in found)
 
     def _in_batches(
         self,
         messages: MessageFilter | Iterable[str],
-        change: Callable[[Sequence[Row]], int],
+        change: Callable[[Sequence[DeliveryReference]], int],
         on_progress: Progress,
     ) -> int:
         # The ids are read once, so that deliveries that fail meanwhile are left alone.
         if isinstance(messages, MessageFilter):
             messages = self.dead_letter_ids(messages)
-        ids, changed = list(dict.fromkeys(checked_ids("messages", messages))), 0
+        ids = list(dict.fromkeys(checked_ids("messages", messages)))
+        changed = 0
         for start in range(0, len(ids), self._batch_size):
             count = change(self._locate(ids[start : start + self._batch_size]))
             changed += count
@@ -474,13 +515,23 @@ class DeliveryOperations:
         return changed
 
 
-def _entry_of(row: Row) -> DeliveryEntry:
-    identity = [row[name] for name in _IDENTITY]
+def _entry_of(row: DeliveryRow) -> DeliveryEntry:
     try:
-        message = message_of([*identity, row["payload"] or "null", row["headers"] or "{}"])
+        message = delivered_message(
+            row | {"payload": row["payload"] or "null", "headers": row["headers"] or "{}"}
+        )
     except (TypeError, ValueError):  # edited by hand or by another program
-        message = message_of([*identity, '"(cannot be read)"', "{}"])
-    copied = "id", "topic", "attempts", "failures", "last_error", "traceback"
-    values = {name: row[name] for name in copied}
-    values |= {name: utc(row[name]) for name in ("created_at", "due_at", "status_at")}
-    return DeliveryEntry(message=message, status=DeliveryStatus(row["status"]), **values)
+        message = delivered_message(row | {"payload": '"(cannot be read)"', "headers": "{}"})
+    return DeliveryEntry(
+        id=row["id"],
+        message=message,
+        topic=row["topic"],
+        status=DeliveryStatus(row["status"]),
+        attempts=row["attempts"],
+        failures=row["failures"],
+        last_error=row["last_error"],
+        traceback=row["traceback"],
+        created_at=utc(row["created_at"]),
+        due_at=utc(row["due_at"]),
+        status_at=utc(row["status_at"]),
+    )

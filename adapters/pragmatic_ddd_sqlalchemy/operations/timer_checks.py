@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.timers import TimerKind
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_dicts
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows
+from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime, TimerRow, TimerType
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
 from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
@@ -29,25 +29,36 @@ _FIRED_BY = {
 }
 
 
+class _OverdueTimers(TimerType):
+    found: int
+    since: StoredTime
+    error: str | None
+
+
 def overdue_timers(timers: TimerRows, connection: sa.Connection) -> Iterator[Problem]:
     """Find the timers that have been due for a minute."""
     if not has_tables([timers.tables.timers], connection):
         return
-    now, row = timers.database_time(connection), timers.tables.timers.c
+    now = timers.database_time(connection)
+    row = timers.tables.timers.c
     keys = row.kind, row.event_type, row.aggregate_type, row.last_error.is_(None)
     totals = sa.func.count().label("found"), sa.func.min(row.due_at).label("since")
     error = sa.func.min(row.last_error).label("error")
     query = select_timers(timers, TimerFilter(overdue=True), now, *keys[:3], *totals, error)
     query = query.where(row.due_at <= now - OVERDUE_AFTER).group_by(*keys).order_by(totals[1])
-    for one in as_dicts(connection.execute(query)):
-        cause, fix = one["error"], "fix the cause of that error, and firing will be retried"
+    for overdue in as_rows(_OverdueTimers, connection.execute(query)):
+        cause = overdue["error"]
+        fix = "fix the cause of that error, and firing will be retried"
         if cause is None:
             cause = "no process fires such timers, or it is behind"
-            fix = f"start a process with {_FIRED_BY[one['kind']].format_map(one)}"
+            fix = (
+                f"start a process with {_FIRED_BY[TimerKind(overdue['kind'])].format_map(overdue)}"
+            )
         yield warning(
-            f"{describe(one, one['found'])} should have fired up to "
-            f"{(now - utc(one['since'])).total_seconds():.0f} s ago: {cause}",
-            f"{fix}; or cancel what `pragmatic-ddd timers list --overdue {options_for(one)}` shows",
+            f"{describe(overdue, overdue['found'])} should have fired up to "
+            f"{(now - utc(overdue['since'])).total_seconds():.0f} s ago: {cause}",
+            f"{fix}; or cancel what "
+            f"`pragmatic-ddd timers list --overdue {options_for(overdue)}` shows",
         )
 
 
@@ -73,21 +84,23 @@ def count_timers(timers: TimerRows, connection: sa.Connection) -> Iterator[int]:
         yield connection.execute(query).scalar_one()
 
 
-def timers_after(timers: TimerRows, timer_id: str, connection: sa.Connection) -> list[Row]:
+def timers_after(timers: TimerRows, timer_id: str, connection: sa.Connection) -> list[TimerRow]:
     """Return the next page of bounded size, in the order of the ids."""
     table = timers.tables.timers
     query = sa.select(table).where(table.c.outbox == timers.outbox, table.c.message_id > timer_id)
     query = query.order_by(table.c.message_id).limit(_PAGE_ROWS)
     sizes = connection.scalars(query.with_only_columns(sa.func.length(table.c.payload))).all()
-    count = sum(total < _PAGE_CHARACTERS for total in itertools.accumulate(it or 0 for it in sizes))
-    return as_dicts(connection.execute(query.limit(max(count, 1))))
+    count = sum(
+        total < _PAGE_CHARACTERS for total in itertools.accumulate(size or 0 for size in sizes)
+    )
+    return as_rows(TimerRow, connection.execute(query.limit(max(count, 1))))
 
 
-def describe(row: Row, count: int) -> str:
+def describe(row: TimerType, count: int) -> str:
     """Describe a number of timers like this one."""
     return f"{counted(count, row['kind'] + ' timer')} of {row['event_type']}"
 
 
-def options_for(row: Row) -> str:
+def options_for(row: TimerType) -> str:
     """Return the options of ``timers`` that select the timers like this one."""
     return shlex.join(["--type", row["event_type"], "--aggregate-type", row["aggregate_type"]])

@@ -11,8 +11,14 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, of_type
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerKind
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
+    BatchSql,
+    RowT,
+    as_rows,
+    column_names,
+    time_text,
+)
+from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow, TimerSummary
 from pragmatic_ddd_sqlalchemy.durable.tables import TIMER_INDEX
 from pragmatic_ddd_sqlalchemy.durable.timers import (
     MAX_RETRY_DELAY,
@@ -33,8 +39,6 @@ _logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _KEYS = ("event_type", "aggregate_type", "aggregate_id")
-_COPIED = ("name", *_KEYS, "cron", "timezone", "last_error")
-_TIMES = ("created_at", "due_at", "fire_at")
 
 
 @attrs.frozen(kw_only=True)
@@ -122,7 +126,8 @@ class TimerOperations:
     def __init__(self, subscribers: SubscriberOperations, rows: TimerRows | None = None) -> None:
         check_type("subscribers", subscribers, SubscriberOperations)
         self._rows = rows or TimerRows(subscribers.tables, subscribers.store)
-        self._table, self._batch_size = subscribers.tables.timers, subscribers.batch_size
+        self._table = subscribers.tables.timers
+        self._batch_size = subscribers.batch_size
         self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
 
     def backlog(self) -> TimerBacklog:
@@ -138,11 +143,13 @@ class TimerOperations:
         """
         check_type("where", where, TimerFilter)
         check_count("limit", limit)
-        position, columns = position_of(after), self._table.c
+        position = position_of(after)
+        columns = self._table.c
 
         def read(connection: sa.Connection) -> list[TimerEntry]:
-            now, rows = self._rows.database_time(connection), []
-            selected = columns[("message_id", "kind", *_COPIED, *_TIMES)]
+            now = self._rows.database_time(connection)
+            rows = []
+            selected = columns[column_names(TimerSummary)]
             query = select_timers(self._rows, where, now, *selected).limit(limit + 1)
             order = columns.fire_at, columns.message_id + ""  # not along the index of the ids
             is_fired = columns.fire_at.is_(None) & (order[1] > position[1])
@@ -151,19 +158,24 @@ class TimerOperations:
                 if position[0] == START[0]:
                     is_later |= is_fired
                 query = query.where(is_later).order_by(columns.fire_at.is_not(None), *order)
-                return [_entry_of(row, now) for row in as_dicts(connection.execute(query))]
+                return [
+                    _entry_of(row, now) for row in as_rows(TimerSummary, connection.execute(query))
+                ]
             if position[0] == START[0]:
-                rows = as_dicts(connection.execute(query.where(is_fired).order_by(*order)))
+                rows = as_rows(
+                    TimerSummary, connection.execute(query.where(is_fired).order_by(*order))
+                )
             query = query.where(is_after(*order, position))
             # The index is ordered within each kind, so find where the page ends before sorting.
             for kind in [where.kind] if where.kind else TimerKind:
                 times = query.with_only_columns(columns.fire_at).where(columns.kind == kind.value)
                 if end := connection.scalar(times.order_by(columns.fire_at).offset(limit).limit(1)):
                     query = query.where(columns.fire_at <= end)
-            rows += as_dicts(connection.execute(query.order_by(*order)))
+            rows += as_rows(TimerSummary, connection.execute(query.order_by(*order)))
             return [_entry_of(row, now) for row in rows]
 
-        entries, cursor = self._read(read) or [], None
+        entries = self._read(read) or []
+        cursor = None
         if len(entries) > limit:
             last = entries[limit - 1]
             cursor = cursor_of((last.fire_at or START[0], last.id))
@@ -174,7 +186,8 @@ class TimerOperations:
         check_type("where", where, TimerFilter)
 
         def read(connection: sa.Connection) -> dict[str, TimerKind]:
-            now, columns = self._rows.database_time(connection), self._table.c
+            now = self._rows.database_time(connection)
+            columns = self._table.c
             query = select_timers(self._rows, where, now, columns.message_id, columns.kind)
             rows = connection.execute(query.order_by(columns.due_at, columns.message_id))
             return {row.message_id: TimerKind(row.kind) for row in rows}
@@ -186,7 +199,7 @@ class TimerOperations:
         check_type("timer_id", timer_id, str)
 
         def read(connection: sa.Connection) -> TimerDetail | None:
-            for row in self._with_ids(connection, [timer_id], *self._table.c):
+            for row in self._with_ids(connection, [timer_id], TimerRow):
                 try:
                     headers = message_in(row).headers if row["payload"] else {}
                 except (TypeError, ValueError):  # edited by hand or by another program
@@ -203,10 +216,10 @@ class TimerOperations:
         A recurring event occurs once more and keeps its schedule. An EARLY event is dead-lettered.
         """
 
-        def make_due(connection: sa.Connection, rows: list[Row]) -> int:
+        def make_due(connection: sa.Connection, rows: list[TimerRow]) -> int:
             now = self._rows.database_time(connection)
             due = [
-                primary_key_of(row) | {"fire_at": time_text(connection, min(now, utc(at)))}
+                {**primary_key_of(row), "fire_at": time_text(connection, min(now, utc(at)))}
                 for row in rows
                 if (at := row["fire_at"]) is not None
             ]
@@ -224,7 +237,7 @@ class TimerOperations:
         A recurring event returns when a relay that declares it starts.
         """
 
-        def delete(connection: sa.Connection, rows: list[Row]) -> int:
+        def delete(connection: sa.Connection, rows: list[TimerRow]) -> int:
             self._rows.delete(connection, rows)
             return len(rows)
 
@@ -233,17 +246,21 @@ class TimerOperations:
         return changed
 
     def _change(
-        self, ids: Iterable[str], change: Callable[[sa.Connection, list[Row]], int], done: Progress
+        self,
+        ids: Iterable[str],
+        change: Callable[[sa.Connection, list[TimerRow]], int],
+        done: Progress,
     ) -> int:
         def write(batch: Sequence[str], connection: sa.Connection) -> int:
             if not has_tables([self._table], connection):
                 return 0
-            keys = self._with_ids(connection, batch, *self._table.primary_key)
+            keys = self._with_ids(connection, batch, TimerKey)
             # By the primary key, as the application locks them. It may have replaced one since.
             locked = (self._rows.lock(connection, **key) for key in keys)
-            return change(connection, [it for it in locked if it and it["message_id"] in batch])
+            return change(connection, [row for row in locked if row and row["message_id"] in batch])
 
-        ids, changed = distinct_keys(checked_ids("ids", ids)), 0
+        ids = distinct_keys(checked_ids("ids", ids))
+        changed = 0
         for start in range(0, len(ids), self._batch_size):
             batch = ids[start : start + self._batch_size]
             done(count := self._transactions.write(functools.partial(write, batch)))
@@ -251,17 +268,17 @@ class TimerOperations:
         return changed
 
     def _with_ids(
-        self, connection: sa.Connection, ids: Sequence[str], *columns: sa.ColumnElement[Any]
-    ) -> list[Row]:
+        self, connection: sa.Connection, ids: Sequence[str], row_type: type[RowT]
+    ) -> list[RowT]:
         row = self._table.c
-        query = sa.select(*columns).where(
+        query = sa.select(*row[column_names(row_type)]).where(
             row.message_id.in_(distinct_keys(ids)), row.outbox == self._rows.outbox
         )
-        return as_dicts(connection.execute(query.order_by(row.owner_key, row.name)))
+        return as_rows(row_type, connection.execute(query.order_by(row.owner_key, row.name)))
 
     def _read(self, work: Callable[[sa.Connection], T]) -> T | None:
         return self._transactions.read(
-            lambda it: work(it) if has_tables([self._table], it) else None
+            lambda connection: work(connection) if has_tables([self._table], connection) else None
         )
 
 
@@ -271,11 +288,12 @@ def select_timers(
     """Return a query for columns of the matching timers of an outbox."""
     table = timers.tables.timers
     keys = [table.c[name] == value for name in _KEYS if (value := getattr(where, name))]
-    kinds = [one.value for one in TimerKind if where.kind in (None, one)]
+    kinds = [kind.value for kind in TimerKind if where.kind in (None, kind)]
     query = sa.select(*columns).where(table.c.outbox == timers.outbox, *keys)
     if where.overdue:
         query = query.where(table.c.fire_at <= now + MAX_RETRY_DELAY, table.c.due_at <= now)
-    name, identity = where.aggregate_type, where.aggregate_id
+    name = where.aggregate_type
+    identity = where.aggregate_id
     # The key of a recurring event is not derived from its aggregate alone.
     if name and identity and not name.startswith("pragmatic-ddd."):
         query = query.where(table.c.owner_key == timers.key_of((name, identity)))
@@ -292,9 +310,21 @@ def _uses_due_index(where: TimerFilter) -> bool:
     return is_few or not any(getattr(where, name) for name in _KEYS)
 
 
-def _entry_of(row: Row, now: dt.datetime) -> TimerEntry:
-    values = {name: row[name] for name in _COPIED}
-    values |= {name: row[name] and utc(row[name]) for name in _TIMES}
-    unfired = "overdue" if values["due_at"] <= now else "waiting"
-    state = "fired" if row["fire_at"] is None else unfired
-    return TimerEntry(id=row["message_id"], kind=TimerKind(row["kind"]), state=state, **values)
+def _entry_of(row: TimerSummary, now: dt.datetime) -> TimerEntry:
+    due_at = utc(row["due_at"])
+    unfired = "overdue" if due_at <= now else "waiting"
+    return TimerEntry(
+        id=row["message_id"],
+        kind=TimerKind(row["kind"]),
+        state="fired" if row["fire_at"] is None else unfired,
+        name=row["name"],
+        event_type=row["event_type"],
+        aggregate_type=row["aggregate_type"],
+        aggregate_id=row["aggregate_id"],
+        cron=row["cron"],
+        timezone=row["timezone"],
+        created_at=utc(row["created_at"]),
+        due_at=due_at,
+        fire_at=None if row["fire_at"] is None else utc(row["fire_at"]),
+        last_error=row["last_error"],
+    )

@@ -30,7 +30,7 @@ class ClaimBuffer:
 
     def __init__(self, subscriber: DurableSubscriber) -> None:
         self.subscriber = subscriber
-        self._batch_size = max(one.batch_size for one in subscriber.handlers.values())
+        self._batch_size = max(handler.batch_size for handler in subscriber.handlers.values())
         self._held_until: dict[ClaimedQueue, float] = {}  # the ready and running queues
         self._ready: list[tuple[int, int, ClaimedQueue]] = []
         self._ready_deliveries = 0
@@ -60,7 +60,8 @@ class ClaimBuffer:
     def demand(self) -> int:
         """Return how many deliveries to claim now."""
         with self._lock:
-            concurrency, pace = self.subscriber.concurrency, self._seconds_per_delivery
+            concurrency = self.subscriber.concurrency
+            pace = self._seconds_per_delivery
             idle = 0 if self._ready else concurrency - len(self._running)
             stalled = time.monotonic() - _MAX_HOLD_SECONDS
             ahead = 0
@@ -115,15 +116,18 @@ class ClaimBuffer:
         """Start nothing more from the current claims, except a probe; with ``close``, from any."""
         with self._lock:
             self._is_closed |= close
-            self._held_until |= {one: 0.0 for one in self._held_until if not one.is_probe}
+            self._held_until |= {queue: 0.0 for queue in self._held_until if not queue.is_probe}
 
     def collect(self) -> list[ClaimedQueue]:
         """Remove and return the queues to release."""
         with self._lock:
-            ready, self._ready, self._ready_deliveries = self._ready, [], 0
+            ready = self._ready
+            self._ready = []
+            self._ready_deliveries = 0
             for *_, queue in ready:
                 self._schedule(queue)
-            ended, self._ended = self._ended, []
+            ended = self._ended
+            self._ended = []
             return ended
 
     def _is_current(self, queue: ClaimedQueue) -> bool:
@@ -148,24 +152,29 @@ class ClaimBuffer:
                 self._schedule(queue)
 
     def _next_batch(self) -> list[Item]:
-        queues, handlers = self._pop_ready(), self.subscriber.handlers
+        queues = self._pop_ready()
+        handlers = self.subscriber.handlers
         if (first_queue := next(queues, None)) is None:
             return []
         first = first_queue.deliveries[first_queue.finished]
         handler = handlers[first.message.event_type]
         if handler.batch_size == 1 or first.takeovers or first.failures:
             return [Item(first_queue, first)]
-        key, left = handler.batch_key(first.message), handler.batch_size
+        key = handler.batch_key(first.message)
+        left = handler.batch_size
 
-        def fits(one: ClaimedDelivery) -> bool:
-            is_same = handlers[one.message.event_type] is handler and one.topic == first.topic
-            is_suspect = one.takeovers or one.failures
-            return is_same and not is_suspect and handler.batch_key(one.message) == key
+        def fits(delivery: ClaimedDelivery) -> bool:
+            is_same = (
+                handlers[delivery.message.event_type] is handler and delivery.topic == first.topic
+            )
+            is_suspect = delivery.takeovers or delivery.failures
+            return is_same and not is_suspect and handler.batch_key(delivery.message) == key
 
-        runs, passed = [], []
+        runs = []
+        passed = []
         for queue in itertools.chain([first_queue], queues):
             waiting = queue.deliveries[queue.finished : queue.finished + left]
-            if run := [Item(queue, one) for one in itertools.takewhile(fits, waiting)]:
+            if run := [Item(queue, delivery) for delivery in itertools.takewhile(fits, waiting)]:
                 runs.append(run)
             else:
                 passed.append(queue)

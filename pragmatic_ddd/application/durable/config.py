@@ -64,7 +64,11 @@ class DurableConfig:
 
 def _exception_classes(given: Iterable[type[Exception]]) -> tuple[type[Exception], ...]:
     found: tuple[object, ...] = tuple(given) if isinstance(given, Iterable) else (None,)  # type: ignore[redundant-expr]  # unchecked input
-    classes = tuple(one for one in found if isinstance(one, type) and issubclass(one, Exception))
+    classes = tuple(
+        error_class
+        for error_class in found
+        if isinstance(error_class, type) and issubclass(error_class, Exception)
+    )
     if len(classes) < len(found):
         raise TypeError(
             "give_up_on and pause_on must be lists of exception classes, such as [TimeoutError], "
@@ -104,7 +108,7 @@ class Retry:
             raise ValueError(
                 f"max_delay must be at least first_delay ({self.first_delay}), got {self.max_delay}"
             )
-        if both := [one for one in self.give_up_on if one in self.pause_on]:
+        if both := [error_class for error_class in self.give_up_on if error_class in self.pause_on]:
             raise ValueError(f"list {both[0].__name__} in either give_up_on or pause_on, not both")
 
     def delay(self, failures: int) -> dt.timedelta:
@@ -114,7 +118,11 @@ class Retry:
 
     def pauses(self, error: Exception) -> bool:
         """Return whether an exception pauses the subscriber."""
-        listed = (one for one in type(error).__mro__ if one in self.pause_on + self.give_up_on)
+        listed = (
+            error_class
+            for error_class in type(error).__mro__
+            if error_class in self.pause_on + self.give_up_on
+        )
         return next(listed, None) in self.pause_on
 
 

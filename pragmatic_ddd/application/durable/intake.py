@@ -46,7 +46,8 @@ class Intake:
         if not 0 < len(events) <= _MAX_SHARED_EVENTS:
             return self._store(events)
         with self._joining:
-            batch, is_first = self._next, not self._next.events
+            batch = self._next
+            is_first = not self._next.events
             batch.events += events
         if is_first:
             try:

@@ -79,8 +79,8 @@ class DeliveryMonitor:
             return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
         counts = {
             "paused subscriber(s)": sum(self.scheduler.paused.values()),
-            "event(s) being retried": sum(one.retrying for one in self._backlogs),
-            "dead letter(s)": sum(one.failed for one in self._backlogs),
+            "event(s) being retried": sum(backlog.retrying for backlog in self._backlogs),
+            "dead letter(s)": sum(backlog.failed for backlog in self._backlogs),
             "slow handler(s)": len(self._slow_handlers()),
         }
         details = [f"{count} {what}" for what, count in counts.items() if count]
@@ -110,7 +110,11 @@ class DeliveryMonitor:
         others = self.store.heartbeat(self.registrations)
         # At the start, a subscriber that has lost an event type is reported at once, because those
         # events will block its other ones.
-        own = {one.subscriber for one in self.registrations} if self._thread is None else ()
+        own = (
+            {registration.subscriber for registration in self.registrations}
+            if self._thread is None
+            else ()
+        )
         unserved = {key for key, age in others.items() if age >= UNSERVED_AFTER or key[0] in own}
         for name, event_type in sorted(unserved - self._unserved):
             _logger.warning(
@@ -118,7 +122,11 @@ class DeliveryMonitor:
                 "another one does, these events pile up, and block that subscriber's later events "
                 "of the same aggregate. If it has left the code, run: "
                 "pragmatic-ddd subscribers remove %r --event-type %s",
-                *(self.group, event_type, name, name, event_type),
+                self.group,
+                event_type,
+                name,
+                name,
+                event_type,
             )
         self._unserved = unserved
         return HEARTBEAT_INTERVAL.total_seconds()
@@ -135,7 +143,8 @@ class DeliveryMonitor:
         return time.monotonic() - started if deleted >= _PURGE_BATCH_SIZE else _PURGE_SECONDS
 
     def _report_stalls(self) -> float:
-        now, slow = time.monotonic(), self._slow_handlers()
+        now = time.monotonic()
+        slow = self._slow_handlers()
         for item in slow - self._slow:
             _logger.warning(
                 "subscriber %r has been handling event %s for more than %g s; if that is "
@@ -150,7 +159,8 @@ class DeliveryMonitor:
         }
         for reason, stall in stalls.items():
             report_stall(self.metrics, self.group, reason, now - self._checked_at if stall else 0.0)
-        self._checked_at, self._slow = now, slow
+        self._checked_at = now
+        self._slow = slow
         return _TICK_SECONDS
 
     def _slow_handlers(self) -> set[Item]:

@@ -158,7 +158,8 @@ class _Attempt:
         except OutboxStoreError as error:
             self.fail(item, error, _waiting(item.delivery))
             return
-        queue, finished = item.queue, item.queue.finished
+        queue = item.queue
+        finished = item.queue.finished
         if not is_held:
             queue.deadline = 0.0
             return
@@ -209,7 +210,8 @@ class _Attempt:
         events: dict[Item, DomainEvent] = {}
         next_index: dict[ClaimedQueue, int] = {}
         for item in batch:
-            queue, message = item.queue, item.delivery.message
+            queue = item.queue
+            message = item.delivery.message
             index = next_index.get(queue, queue.finished)
             if not queue.may_continue or queue.deliveries[index] is not item.delivery:
                 continue
@@ -219,7 +221,8 @@ class _Attempt:
                     event_type=message.event_type,
                     event_version=message.event_version,
                 )
-                events[item], next_index[queue] = with_origin(event, message), index + 1
+                events[item] = with_origin(event, message)
+                next_index[queue] = index + 1
             except Exception as error:  # noqa: BLE001  # recorded once it is first in its queue
                 if index == queue.finished:
                     is_newer = isinstance(error, UnknownEventTypeError)
@@ -227,12 +230,15 @@ class _Attempt:
         return events
 
     def _call(self, events: dict[Item, DomainEvent]) -> bool:
-        deliveries, wanted = [item.delivery for item in events], list(events.values())
+        deliveries = [item.delivery for item in events]
+        wanted = list(events.values())
         _running.set(self.processor)
         current_delivery.set((deliveries[0].topic, deliveries[0].attempts + 1))
         if (condition := self.handler.condition) is not None:
             wanted = self.subscriber.workers.blocking(
-                lambda: [one for one in events.values() if is_true("condition", condition(one))]
+                lambda: [
+                    event for event in events.values() if is_true("condition", condition(event))
+                ]
             )
         self.has_called = bool(wanted)
         is_marked = bool(wanted) and self.handler.call(wanted, deliveries)
@@ -259,7 +265,8 @@ class _Attempt:
                 item.queue.finished += 1
 
     def _handle_failure(self, batch: Sequence[Item], error: Exception) -> None:
-        retry, first = self.handler.retry, batch[0]
+        retry = self.handler.retry
+        first = batch[0]
         if self._uncounted(first.delivery, error) is not None:
             for item in batch:
                 if item.queue.result is None and (result := self._uncounted(item.delivery, error)):
@@ -268,7 +275,9 @@ class _Attempt:
             _logger.log(
                 logging.DEBUG if isinstance(error, RetryLater) else logging.WARNING,
                 "subscriber %r: a batch of %d events failed, and is split: %s",
-                *(self.subscriber.name, len(batch), error_line(error)),
+                self.subscriber.name,
+                len(batch),
+                error_line(error),
             )
             self.run(batch[: len(batch) // 2])
             self.run(batch[len(batch) // 2 :])
@@ -296,7 +305,8 @@ class _Attempt:
         return _retrying(min(retry.delay(delivery.failures + 1), _MAX_PROBE_INTERVAL))
 
     def _report(self, delivery: ClaimedDelivery, error: Exception, result: DeliveryResult) -> None:
-        message, name = delivery.message, self.subscriber.name
+        message = delivery.message
+        name = self.subscriber.name
         is_dead = result.status is DeliveryStatus.FAILED
         self.processor.metrics.consume_failed(message.event_type, name, final=is_dead)
         is_first = not (delivery.attempts if result.counted else delivery.failures)
@@ -309,8 +319,12 @@ class _Attempt:
         _logger.log(
             logging.ERROR if is_dead else logging.WARNING,
             "event %s (%s of %r): subscriber %r failed and %s: %s",
-            *(message.message_id, message.event_type, message.aggregate_id),
-            *(name, outcome, result.error),
+            message.message_id,
+            message.event_type,
+            message.aggregate_id,
+            name,
+            outcome,
+            result.error,
             exc_info=error if is_dead or is_first else None,
         )
 

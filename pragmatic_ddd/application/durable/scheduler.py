@@ -43,16 +43,19 @@ class DeliveryScheduler:
         config: DurableConfig,
     ) -> None:
         self.failing_since: float | None = None
-        self.paused = {one.name: False for one in subscribers}
+        self.paused = {subscriber.name: False for subscriber in subscribers}
         self.activity = object()
-        self._processor, self._store, self._config = processor, processor.store, config
-        self._buffers = {one.name: ClaimBuffer(one) for one in subscribers}
+        self._processor = processor
+        self._store = processor.store
+        self._config = config
+        self._buffers = {subscriber.name: ClaimBuffer(subscriber) for subscriber in subscribers}
         self._claim_at = dict.fromkeys(self._buffers, 0.0)
         self._woken: set[str] = set()
         self._to_release: list[ClaimedQueue] = []
         self._is_releasing = False
         self._failures = self._locked_rounds = 0
-        self._log_at, self._stop_at = 0.0, math.inf
+        self._log_at = 0.0
+        self._stop_at = math.inf
         self._wake_up = WakeUp()
         self._thread = JoinableThread("durable-scheduler", self._run)
 
@@ -73,13 +76,17 @@ class DeliveryScheduler:
 
     def running(self) -> dict[Item, float]:
         """Return the first item and the monotonic start time of each running batch."""
-        return {item: at for one in self._buffers.values() for item, at in one.running().items()}
+        return {
+            item: at for buffer in self._buffers.values() for item, at in buffer.running().items()
+        }
 
     def is_idle(self) -> bool:
         """Return whether no delivery for these subscribers is due, or running in any process."""
         if self._has_claims():
             return False
-        if not self._store.has_work([one.subscriber.request(1) for one in self._buffers.values()]):
+        if not self._store.has_work(
+            [buffer.subscriber.request(1) for buffer in self._buffers.values()]
+        ):
             return not self._has_claims()
         self.wake(self._buffers)
         return False
@@ -95,7 +102,7 @@ class DeliveryScheduler:
             self._thread.join(seconds + 2 * _RELEASE_SECONDS)
 
     def _has_claims(self) -> bool:
-        is_empty = all(one.is_empty for one in self._buffers.values())
+        is_empty = all(buffer.is_empty for buffer in self._buffers.values())
         return not is_empty or self._is_releasing
 
     def _run(self) -> None:
@@ -111,7 +118,8 @@ class DeliveryScheduler:
             _logger.error(
                 "subscriber %r is still handling event %s after durable.shutdown-timeout; unless "
                 "it commits, the event is handled again when its lease has expired",
-                *(item.queue.subscriber, item.delivery.message.message_id),
+                item.queue.subscriber,
+                item.delivery.message.message_id,
             )
         for buffer in self._buffers.values():
             buffer.subscriber.workers.close()
@@ -127,7 +135,9 @@ class DeliveryScheduler:
             self._report(error)
             return _ERROR_BACKOFF.delay(self._failures).total_seconds()
         if self._failures:
-            self.failing_since, self._failures, self._log_at = None, 0, 0.0
+            self.failing_since = None
+            self._failures = 0
+            self._log_at = 0.0
             _logger.info("durable subscribers have resumed")
         waits = [self._config.poll_interval.total_seconds()]
         if self._to_release:
@@ -141,7 +151,7 @@ class DeliveryScheduler:
 
     def _renew(self) -> None:
         soon = time.monotonic() + self._config.lease.total_seconds() * _RENEW_AT
-        held = [queue for one in self._buffers.values() for queue in one.held()]
+        held = [queue for buffer in self._buffers.values() for queue in buffer.held()]
         held = [queue for queue in (*held, *self._to_release) if queue.deadline]
         if any(queue.deadline < soon for queue in held):
             self._store.renew(held)
@@ -158,14 +168,17 @@ class DeliveryScheduler:
             names = {queue.subscriber for queue in queues}
             for name, buffer in self._buffers.items():
                 handlers = buffer.subscriber.handlers.values()
-                if name in names or any(names.intersection(one.depends_on) for one in handlers):
+                if name in names or any(
+                    names.intersection(handler.depends_on) for handler in handlers
+                ):
                     self._claim_at[name] = 0.0
         self._is_releasing = bool(self._to_release)
 
     def _claim(self) -> None:
         while self._woken:
             self._claim_at[self._woken.pop()] = 0.0
-        now, poll = time.monotonic(), self._config.poll_interval
+        now = time.monotonic()
+        poll = self._config.poll_interval
         requests = [
             # A claim that has failed may have been too large.
             buffer.subscriber.request(
@@ -177,7 +190,8 @@ class DeliveryScheduler:
         claims = self._store.claim(requests) if requests else ()
         now = time.monotonic()
         for request, claim in zip(requests, claims, strict=True):
-            name, wait = request.subscriber, poll if claim.next_in is None else claim.next_in
+            name = request.subscriber
+            wait = poll if claim.next_in is None else claim.next_in
             self._claim_at[name] = now + min(wait, poll).total_seconds()
             self.paused[name] = claim.is_paused
             if claim.is_paused:
@@ -187,7 +201,8 @@ class DeliveryScheduler:
             self._start_workers(buffer)
 
     def _start_workers(self, buffer: ClaimBuffer) -> None:
-        subscriber, work = buffer.subscriber, functools.partial(self._work, buffer)
+        subscriber = buffer.subscriber
+        work = functools.partial(self._work, buffer)
         for _ in range(subscriber.concurrency):
             if not buffer.add_worker():
                 return

@@ -90,7 +90,7 @@ class DurableSubscriber:
         """Return a request for up to ``limit`` deliveries."""
         return ClaimRequest(
             subscriber=self.name,
-            dependencies={name: one.depends_on for name, one in self.handlers.items()},
+            dependencies={name: handler.depends_on for name, handler in self.handlers.items()},
             limit=limit,
             concurrency=self.concurrency,
             held=held,

@@ -1,0 +1,186 @@
+"""The rows of the durable tables. A module defines the projections that only it reads."""
+
+import datetime as dt
+from typing import TypeAlias, TypedDict
+
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.rows import message_of
+
+# Drivers return text, a naive time or the session's time zone. Read it with ``utc``.
+StoredTime: TypeAlias = dt.datetime | str
+
+
+class SubscriptionRow(TypedDict):
+    """A subscription, and the database time at which it was read."""
+
+    subscriber: str
+    event_type: str
+    delay_ms: int
+    is_ordered: int
+    depends_on: str
+    is_paused: int
+    probe_at: StoredTime | None
+    served_at: StoredTime
+    clock: StoredTime
+
+
+class QueueKey(TypedDict):
+    """The primary key of a queue."""
+
+    queue_key: str
+
+
+class QueueRow(QueueKey):
+    """A locked queue. It is ``head <= seq < tail``, and a claim covers the first ``claimed``."""
+
+    subscriber: str
+    head: int
+    tail: int
+    claimed: int
+    claim_token: str | None
+
+
+class QueuePosition(QueueKey):
+    """The position of an unfinished delivery."""
+
+    seq: int
+
+
+class DeliveryId(TypedDict):
+    """The primary key of a delivery."""
+
+    id: int
+
+
+class DeliveryReference(DeliveryId):
+    """A delivery, and the queue that must be locked to change it."""
+
+    queue_key: str
+
+
+class DeliveryAttempts(DeliveryId):
+    """What is needed to record a failure."""
+
+    seq: int | None
+    attempts: int
+    failures: int
+    status_at: StoredTime
+
+
+class DeliveryMessage(TypedDict):
+    """The message in a delivery. A DONE delivery has no payload and no headers."""
+
+    message_id: str
+    aggregate_type: str
+    aggregate_id: str
+    aggregate_version: int | None
+    event_index: int
+    event_type: str
+    event_version: int
+    payload: str | None
+    headers: str | None
+
+
+class ClaimRow(DeliveryAttempts, DeliveryMessage):
+    """What a claim reads of a delivery."""
+
+    queue_key: str
+    takeovers: int
+    is_started: int
+    topic: str
+    status: str
+    due_at: StoredTime
+
+
+class DeliveryRow(ClaimRow):
+    """All columns of a delivery."""
+
+    consumer_group: str
+    subscriber: str
+    last_error: str | None
+    traceback: str | None
+    saga_key: str | None
+    created_at: StoredTime
+
+
+class TimerKey(TypedDict):
+    """The primary key of a timer."""
+
+    owner_key: str
+    name: str
+
+
+class TimerType(TypedDict):
+    """What the timers in one finding of ``doctor`` have in common."""
+
+    kind: str
+    event_type: str
+    aggregate_type: str
+
+
+class TimerSummary(TimerType):
+    """What an operator's list shows of a timer."""
+
+    message_id: str
+    name: str
+    aggregate_id: str
+    cron: str | None
+    timezone: str | None
+    last_error: str | None
+    created_at: StoredTime
+    due_at: StoredTime
+    fire_at: StoredTime | None
+
+
+class TimerRow(TimerSummary):
+    """All columns of a timer. A recurring one has a schedule instead of an encoded event."""
+
+    owner_key: str
+    outbox: str
+    event_version: int | None
+    payload: str | None
+    headers: str | None
+
+
+class SagaRow(TypedDict):
+    """All columns of a saga instance."""
+
+    owner_key: str
+    outbox: str
+    saga_type: str
+    saga_key: str
+    state_table: str
+    state_schema: str | None
+    status: str
+    correlation_id: str | None
+    handled: int
+    ignored: int
+    early: int
+    created_at: StoredTime
+    updated_at: StoredTime
+    status_at: StoredTime
+
+
+def delivered_message(row: DeliveryMessage) -> OutboxMessage:
+    """Return a delivery's message, or raise ``TypeError`` or ``ValueError`` if it is unreadable."""
+    return message_of(
+        (
+            row["message_id"],
+            row["aggregate_type"],
+            row["aggregate_id"],
+            row["aggregate_version"],
+            row["event_index"],
+            row["event_type"],
+            row["event_version"],
+            row["payload"],
+            row["headers"],
+        )
+    )
+
+
+def claimed_positions(queue: QueueRow) -> list[QueuePosition]:
+    """Return the positions that a queue's claim covers."""
+    return [
+        QueuePosition(queue_key=queue["queue_key"], seq=queue["head"] + offset)
+        for offset in range(queue["claimed"])
+    ]
