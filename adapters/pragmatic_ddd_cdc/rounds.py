@@ -56,6 +56,10 @@ class Rounds:
                 another server, as after a failover, is not a position.
             routes: Its properties.
         """
+        # A failover during the round must not confirm new rows that reuse the ids read so far.
+        rows = self.store.cdc.pinned_to(next(iter(state.identity), None))
+        self._confirmations.rows = rows
+        self._read_back.rows = rows
         count, properties = None, routes.actual
         if self.api.settings.read_back:
             passed = functools.partial(self._confirmations.passed, state, sent)

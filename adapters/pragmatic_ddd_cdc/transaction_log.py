@@ -43,7 +43,8 @@ class LogState:
     """One reading of the log.
 
     Attributes:
-        identity: Positions can be compared only while this stays the same.
+        identity: Positions can be compared only while this stays the same. Its first element
+            identifies the server, for ``CdcRows.pinned_to``.
         end: A position at or after the commit of every row that was visible before the reading.
         consumed: How far the server knows that the log was consumed, if it tracks that.
         is_unread: Whether the server knows that no connector is reading the log.

@@ -32,6 +32,7 @@ SELECT o.message_id FROM {unsent_rows} AND {record_bytes} > :largest ORDER BY {i
 
 # Conditions on rows that are read by id are wrapped in CASE, so that they match no other index.
 _POSTGRESQL = _SHARED | {
+    "server": "SELECT pg_postmaster_start_time()",
     "confirm": """
 UPDATE {outbox} AS o SET status = 'SENT', sent_at = clock_timestamp(), receipt = {receipt}
 WHERE o.id = ANY (ARRAY({ids})) AND CASE WHEN {confirmable} THEN true ELSE false END
@@ -67,6 +68,7 @@ WHERE o.id = :id
 """,
 }
 _MYSQL = _SHARED | {
+    "server": "SELECT @@server_id",
     "confirm": """
 UPDATE {ids} {by_id}
 SET o.sent_at = UTC_TIMESTAMP(6), o.receipt = {receipt}, o.status = 'SENT'
@@ -142,6 +144,7 @@ class CdcSql:
     Attributes:
         opening: The first statement of a transaction that reads by ``sent_at``, if any.
         snapshot_condition: Selects the unsent and the unconfirmed rows.
+        server: Returns a value that changes with a failover.
         waiting_ids: Selects unconfirmed, PENDING and PROCESSING rows, up to ``limit`` above
             ``after_id``.
         unconfirmed_ids: Selects all unconfirmed rows.
@@ -161,6 +164,7 @@ class CdcSql:
 
     opening: Sql | None
     snapshot_condition: str
+    server: Sql
     waiting_ids: Sql
     unconfirmed_ids: Sql
     any_unconfirmed: Sql

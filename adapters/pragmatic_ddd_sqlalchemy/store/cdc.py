@@ -23,7 +23,7 @@ from pragmatic_ddd.application.arguments import check_count, check_type
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
-from pragmatic_ddd.errors import ConfigurationError, EventSerializationError
+from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
 from pragmatic_ddd.ports import IOutboxStore, OutboxMessage, PublishPath
 from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import RECORD_COLUMNS, CdcSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
@@ -118,8 +118,9 @@ class CdcRows:
     _transactions: StoreTransactions
     _insert: Callable[[sa.Connection, Sequence[OutboxMessage]], object]
     _largest_record_bytes: int
+    _server: object = None
     # With the default store timeout, so that a dead connection cannot stop confirmation forever.
-    _limited: StoreTransactions = attrs.field(init=False)
+    _limited: StoreTransactions = attrs.field()
 
     @_limited.default
     def _with_timeout(self) -> StoreTransactions:
@@ -131,6 +132,15 @@ class CdcRows:
     def snapshot_condition(self) -> str:
         """The SQL condition for the rows that a new connector must send: unsent or unconfirmed."""
         return self._statements.snapshot_condition
+
+    def pinned_to(self, server: object) -> "CdcRows":
+        """Return a copy whose writes fail on any other server, where row ids may have been reused.
+
+        ``server`` is PostgreSQL's start time, or the ``server_id`` of MariaDB and MySQL.
+
+        :meta private:
+        """
+        return attrs.evolve(self, server=server)
 
     def read(self, work: Callable[[sa.Connection], T]) -> T:
         """Run read-only ``work`` on a connection of the store, with an async engine too."""
@@ -241,13 +251,24 @@ class CdcRows:
     def _ids(self, statement: Sql, **parameters: object) -> list[int]:
         return [row_id for (row_id,) in self.read(self._query(statement, **parameters))]
 
+    def _write(self, work: Callable[[sa.Connection], T]) -> T:
+        def fenced(connection: sa.Connection) -> T:
+            identify = self._statements.server
+            if self._server is not None and identify.execute(connection).scalar() != self._server:
+                raise OutboxStoreError(
+                    "the database has restarted or failed over since the rows were read"
+                )
+            return work(connection)
+
+        return self._limited.write(fenced)
+
     def _update(self, statement: Sql, ids: Sequence[int]) -> int:
         def work(batch: Sequence[int], connection: sa.Connection) -> int:
             return statement.execute(connection, {"batch": as_json(batch)}).rowcount
 
         ordered = sorted(ids)
         return sum(
-            self._limited.write(functools.partial(work, ordered[at : at + _ROWS_PER_UPDATE]))
+            self._write(functools.partial(work, ordered[at : at + _ROWS_PER_UPDATE]))
             for at in range(0, len(ordered), _ROWS_PER_UPDATE)
         )
 
@@ -255,7 +276,7 @@ class CdcRows:
         ordered, message_ids = sorted(ids), []
         for at in range(0, len(ordered), _ROWS_PER_REINSERT):
             batch = ordered[at : at + _ROWS_PER_REINSERT]
-            message_ids += self._limited.write(functools.partial(self._reinsert, lock, batch))
+            message_ids += self._write(functools.partial(self._reinsert, lock, batch))
         return message_ids
 
     def _reinsert(self, lock: Sql, ids: Sequence[int], connection: sa.Connection) -> list[str]:

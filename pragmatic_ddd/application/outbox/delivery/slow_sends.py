@@ -128,10 +128,11 @@ class StandIn:
     lost: int = attrs.field(default=0, init=False)
     _batches: list[Batch] = attrs.field(factory=list, init=False)
     _seen: dict[Sender, _Seen] = attrs.field(factory=dict, init=False)
-    # The latest claim of each row that has no result yet.
-    _claims: dict[int, ClaimedMessage] = attrs.field(factory=dict, init=False)
+    # The latest claim of each row that has no result yet. The keys are message ids, because after
+    # a failover, another message can get the row id of one that is still being sent.
+    _claims: dict[str, ClaimedMessage] = attrs.field(factory=dict, init=False)
     # When to claim again each row whose send has outlasted its first lease.
-    _renew_at: dict[int, float] = attrs.field(factory=dict, init=False)
+    _renew_at: dict[str, float] = attrs.field(factory=dict, init=False)
     _claim_at: float = attrs.field(default=0.0, init=False)
     _has_relay_returned: bool = attrs.field(default=False, init=False)
     _is_aborted: bool = attrs.field(default=False, init=False)
@@ -170,8 +171,8 @@ class StandIn:
     def _add(self, batch: Batch) -> None:
         self._batches.append(batch)
         for one in batch.claimed:
-            self._claims[one.id] = one
-            self._renew_at.pop(one.id, None)
+            self._claims[one.message.message_id] = one
+            self._renew_at.pop(one.message.message_id, None)
 
     def _active(self) -> list[tuple[Batch, Sender]]:
         return [(batch, one) for batch in self._batches for one in batch.senders if not one.is_done]
@@ -216,11 +217,13 @@ class StandIn:
         into.sent += self._with_latest_claims(results.sent[sent])
         into.failed += self._with_latest_claims(results.failed[failed])
         into.dead += self._with_latest_claims(results.dead[dead])
-        into.untried += [self._claims.pop(one.id, one) for one in results.untried[untried]]
+        into.untried += [
+            self._claims.pop(one.message.message_id, one) for one in results.untried[untried]
+        ]
 
     def _with_latest_claims(self, results: Sequence[ResultT]) -> list[ResultT]:
         return [
-            attrs.evolve(one, claimed=self._claims.pop(one.claimed.id, one.claimed))
+            attrs.evolve(one, claimed=self._claims.pop(one.claimed.message.message_id, one.claimed))
             for one in results
         ]
 
@@ -230,13 +233,15 @@ class StandIn:
         self._release_for_renewal()
         claimed, stopped = self.claim()
         # A row whose lease expired while it was being sent here: the claim only renews the lease.
-        busy = {one.message.aggregate for one in claimed if one.id in self._claims}
+        busy = {one.message.aggregate for one in claimed if one.message.message_id in self._claims}
         blocked = BatchResults()
         to_send = []
         for one in claimed:
-            if one.id in self._claims:
-                self._claims[one.id] = one
-                self._renew_at[one.id] = time.monotonic() + self.lease.total_seconds() / 2
+            if one.message.message_id in self._claims:
+                self._claims[one.message.message_id] = one
+                self._renew_at[one.message.message_id] = (
+                    time.monotonic() + self.lease.total_seconds() / 2
+                )
             elif one.message.aggregate in busy:
                 blocked.untried.append(one)
             else:
@@ -250,11 +255,11 @@ class StandIn:
     def _release_for_renewal(self) -> None:
         """Avoid further expiries: each counts an attempt, so one hung send would use them all."""
         released = BatchResults()
-        for row, due_at in list(self._renew_at.items()):
+        for message_id, due_at in list(self._renew_at.items()):
             if time.monotonic() >= due_at:
-                del self._renew_at[row]
-                if row in self._claims:
-                    released.untried.append(self._claims[row])
+                del self._renew_at[message_id]
+                if message_id in self._claims:
+                    released.untried.append(self._claims[message_id])
         self.record(released)
 
     def _may_claim(self) -> bool:

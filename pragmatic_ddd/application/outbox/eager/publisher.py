@@ -460,7 +460,10 @@ class Coordinator:
             )
         finally:  # return the lanes even after an error, so that they are retried
             for one in wanted:
-                self.queue.claimed(one.lane, claims.get(one.lane.aggregate, []), taken)
+                self.queue.claimed(one.lane, claims.pop(one.lane.aggregate, []), taken)
+            # After a failover, a row id can belong to another aggregate, which no lane would send.
+            for unwanted in claims.values():
+                self._unwritten.untried += unwanted
 
     def _taken_by_others(self, rows: Iterable[int]) -> frozenset[int]:
         """Return the rows not worth waiting for, because a relay has taken or will retry them."""
