@@ -17,6 +17,7 @@ from pragmatic_ddd.application.arguments import implements, is_callable, non_bla
 from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import arrival_of, fetched_arrival_of
 from pragmatic_ddd.application.inbox.gap_policies import Wait
+from pragmatic_ddd.application.inbox.recent_events import RecentEvents
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventGapError
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IGapPolicy, IInbox
@@ -27,6 +28,8 @@ WorkT = TypeVar("WorkT")
 _logger = logging.getLogger(__name__)
 
 _WAIT = Wait()
+# Shared, because several handlers can record their events under one subscriber name.
+_recent_events = RecentEvents()
 
 
 @attrs.frozen(kw_only=True)
@@ -61,6 +64,9 @@ class OnceSubscriber(Generic[EventT, WorkT]):
             raise _gap_error(result)
         if result is Handling.REPEATED:
             _logger.debug("event %s was already handled by %s", event.event_id, self.subscriber)
+            _recent_events.warn_if_different(self.subscriber, event)
+        else:
+            _recent_events.add(self.subscriber, event)
 
     def _handle(self, event: EventT, arrival: Arrival, *, past_gap: bool) -> Handling | EventGap:
         return self.inbox.handle(

@@ -366,3 +366,15 @@ def test_a_fetched_event_may_name_one_part_of_a_composite_key(handler):
     subscriber(history(2, of="acme/1")[1])
 
     assert handler.handled == ["1-1.0", "acme/1-2.0"]
+
+
+def test_a_different_event_with_a_handled_id_is_reported(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    inbox = InMemoryInbox()
+    first = paid(1)
+    for event in (first, first, OrderShipped(aggregate_id="1", event_id=first.event_id)):
+        once(inbox, "ship", lambda *_: None)(event)
+
+    (warning,) = [record for record in caplog.records if record.levelname == "WARNING"]
+    assert f"dropped {OrderShipped.event_type}" in warning.getMessage()
