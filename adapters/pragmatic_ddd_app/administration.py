@@ -9,14 +9,17 @@ from pragmatic_ddd.application.capabilities import (
     IHasDeadLetterQueue,
     IStoresMessages,
 )
+from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
+from pragmatic_ddd_app.subscribers import subscribed_names
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
+from pragmatic_ddd_sqlalchemy.operations.resend_review import KnownConsumers, PurgedInbox
 
 
 @attrs.frozen
@@ -43,6 +46,26 @@ class Administration:
             return SubscriberOperations(store, group=durable.group or "", tables=durable.tables)
         group = manager.intake_group if offers(manager, IStoresMessages) else store.table.name
         return SubscriberOperations(store, group=group or "")
+
+    def consumers(self) -> KnownConsumers:
+        """Return how long the application's subscribers recognize a duplicate."""
+        has_broker = self.wiring.messaging.has_broker
+        if (durable := self.subscriptions.durable) is not None:
+            retentions = {durable.group: durable.config.retention} if durable.group else {}
+            return KnownConsumers(durable_retentions=retentions, has_broker=has_broker)
+        config = self.subscriptions.inbox
+        inboxes = [
+            PurgedInbox(
+                table=self.subscriptions.context.inbox_table,
+                subscriber=stored_name(config.namespace, subscription.name),
+                event_types=subscribed_names([subscription]),
+                retention=config.retention,
+                has_watermark=subscription.inbox == "watermark",
+            )
+            for subscription in self.subscriptions.declared
+            if config.retention and subscription.inbox and not subscription.has_custom_inbox
+        ]
+        return KnownConsumers(inboxes=inboxes, has_broker=has_broker)
 
     def timer_rows(self) -> TimerRows:
         if (durable := self.subscriptions.durable) is not None:

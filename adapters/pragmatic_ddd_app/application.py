@@ -240,7 +240,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         self._administration = Administration(wiring, self._subscriptions)
         self.engine: EngineT = engine
         self.store, self.outbox = wiring.store, wiring.outbox
-        self.operations = OutboxOperations(wiring.store)
+        self.operations = OutboxOperations(wiring.store, consumers=self._administration.consumers)
         self.subscribers: SubscriberOperations = self._administration.subscribers()
         timers = self._administration.timer_rows()
         self.timers = TimerOperations(self.subscribers, timers)

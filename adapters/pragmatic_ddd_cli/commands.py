@@ -70,6 +70,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
 )
 from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.timer_checks import OVERDUE_AFTER
+from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
 
 T = TypeVar("T")
 
@@ -93,6 +94,7 @@ _ADVICE = {
     "create it with the statements from ddl()": (
         "check the URL, or run `pragmatic-ddd schema --create`"
     ),
+    "pass allow_repeats=True": "pass --allow-repeats",
     ": pass group=": ": pass --group",
     "change health_host or health_port": "change --health-host or --health-port",
     "; to run subscribers in this process, pass None": "",
@@ -453,6 +455,9 @@ def resend(
     until: Annotated[
         str | None, typer.Option(metavar="TIME", help="Sent until. Default: now.")
     ] = None,
+    allow_repeats: Annotated[
+        bool, typer.Option("--allow-repeats", help="Even if subscribers may handle events twice.")
+    ] = False,
     dry_run: options.DryRun = False,
     yes: options.Yes = False,
     app: options.App = None,
@@ -473,13 +478,17 @@ def resend(
             raise CommandError(problem, USAGE_ERROR)
         where = MessageFilter(statuses=[OutboxStatus.SENT], sent_since=start, sent_until=end)
         limit = None if until is None else end
+        review = operations.review_resend(start, limit, allow_repeats=allow_repeats)
+        for warning in review.warnings:
+            print_remark(f"warning: {warning}")
         change.run(
             operations.count(where),
             f"messages that were sent from {first} to {last}",
-            lambda advance: operations.resend(since=start, until=limit, on_progress=advance),
-            details={"since": start, "until": end},
+            lambda advance: operations.resend_reviewed(start, limit, advance),
+            details={"since": start, "until": end, "archived": review.archived},
             to_continue=f"run resend --since {first}"
-            + ("" if limit is None else f" --until {last}"),
+            + ("" if limit is None else f" --until {last}")
+            + (" --allow-repeats" if allow_repeats else ""),
         )
 
 
@@ -566,12 +575,12 @@ def _purge_outbox(
     target: Target, change: BulkChange, age: dt.timedelta, cutoff: dt.datetime
 ) -> None:
     operations = target.operations
-    schema = operations.store.table.schema
-    if target.app is None and target.transaction(
-        lambda it: sa.inspect(it).has_table("outbox_archive", schema)
-    ):
-        problem = "this database has an outbox_archive table: pass --app, so that rows are archived"
-        raise CommandError(problem, USAGE_ERROR)
+    outbox = operations.store.table
+    if operations.store.archive is None:
+        archive = target.transaction(functools.partial(find_archive, outbox))
+        if archive is not None:
+            advice = ARCHIVE_ADVICE if target.app else "pass --app, so that rows are archived"
+            raise CommandError(f"{describe_unused(archive, outbox)}: {advice}", USAGE_ERROR)
 
     def delete(advance: Advance) -> int:
         total, count = 0, operations.batch_size

@@ -81,6 +81,8 @@ _CHANGED_PLAN = "RevalidateCachedQuery"
 
 # Key in ``Table.info``: the name of the function that returns the table's DDL.
 DDL = "pragmatic_ddd.ddl"
+# PostgreSQL's SQLSTATE, and MySQL's numbers for a database, table, column and global privilege.
+_DENIED = frozenset({"42501", 1044, 1142, 1143, 1227})
 
 
 class RefusedByDatabaseError(OutboxStoreError):
@@ -156,6 +158,11 @@ def is_aborted_by_peer(error: BaseException | None) -> bool:
 def is_unique_violation(error: BaseException | None) -> bool:
     """Return whether a database server has rejected a duplicate key."""
     return server_code(error) in {"23505", 1062}
+
+
+def is_denied(error: DBAPIError) -> bool:
+    """Return whether the user lacks a privilege."""
+    return server_code(error) in _DENIED
 
 
 def is_read_only(error: BaseException | None) -> bool:

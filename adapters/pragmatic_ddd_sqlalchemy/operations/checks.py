@@ -152,7 +152,7 @@ class DatabaseChecks:
             "long-transactions": lambda: self.read(
                 server_checks.long_transactions, table, self.long_transaction
             ),
-            "relay": self._relay,
+            "relay": lambda: [*self._relay(), *self._unused_archive()],
             "retries": lambda: self.read(row_checks.retry_problems, table, self._overdue_after),
             "dead-letters": lambda: self.read(row_checks.dead_letter_problems, table),
             "deliveries": lambda: self.read_if_permitted(
@@ -277,6 +277,8 @@ class DatabaseChecks:
                     self._why_unreadable = "this consumer's user may not read the outbox table"
                     continue
                 self._why_unreadable = _UNREADABLE
+            if not problems and self._privileges(table):
+                problems = self.read(server_checks.row_security_problems, table)
             if table in self.optional_tables and (feature := _NEEDED_WITH.get(table.name)):
                 condition = f", which an application with {feature} needs"
                 problems = [warning(one.problem + condition, one.fix) for one in problems]
@@ -317,6 +319,12 @@ class DatabaseChecks:
         time.sleep(min(2 * self._config.poll_interval, _MAX_RECHECK_DELAY).total_seconds())
         return self._missing_relay()
 
+    def _unused_archive(self) -> list[Problem]:
+        is_relay = self.config is not None and "relay" in self.roles
+        if not is_relay or self.store.archive is not None:
+            return []
+        return self.read(server_checks.unused_archive, self.store.table)
+
     def _unconfirmed(self) -> list[Problem]:
         (lag,) = self.read(lambda connection: [self.store.cdc.lag(connection)])
         events = row_checks.counted(lag.unconfirmed, "event")
@@ -339,7 +347,7 @@ class DatabaseChecks:
         poll = _ASSUMED_POLL_INTERVAL if self.config is None else self.config.poll_interval
         idle_for = self._config.lease + max(poll, _LONGEST_PROBE_INTERVAL)
         found = self.read(row_checks.unclaimed_rows, table, poll + _CLAIM_MARGIN, idle_for)
-        if not found and self.config is not None:
+        if not found and self.config is not None and not self._unused_archive():
             # An eager publisher may leave nothing unsent, but only a relay purges.
             age = self.config.retention + _PURGE_MARGIN
             found = self.read(row_checks.unpurged_rows, table, age)

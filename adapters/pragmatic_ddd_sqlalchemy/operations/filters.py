@@ -129,17 +129,18 @@ class FilterSql:
             ("sent_at", where.sent_since, where.sent_until),
         ):
             if since is not None:
-                yield columns[name] >= self._stored(since)
+                yield columns[name] >= self.stored(since)
             if until is not None:
-                yield columns[name] <= self._stored(until)
+                yield columns[name] <= self.stored(until)
         if where.sent_since is not None or where.sent_until is not None:
-            yield columns.sent_at < self._stored(UNCONFIRMED_AT)
+            yield columns.sent_at < self.stored(UNCONFIRMED_AT)
         if where.only_unconfirmed:
-            yield columns.sent_at == self._stored(UNCONFIRMED_AT)
+            yield columns.sent_at == self.stored(UNCONFIRMED_AT)
 
     def _is_unsent(self, where: MessageFilter) -> bool:
         return bool(where.statuses) and _ENDED.isdisjoint(where.statuses)
 
-    def _stored(self, instant: dt.datetime) -> dt.datetime:
+    def stored(self, instant: dt.datetime) -> dt.datetime:
+        """Return a time in the form that the database compares with its columns."""
         utc = instant.astimezone(dt.UTC)
         return utc if self.dialect.name == "postgresql" else utc.replace(tzinfo=None)

@@ -27,6 +27,11 @@ from pragmatic_ddd_sqlalchemy.operations.filters import (
     check_instant,
     check_range,
 )
+from pragmatic_ddd_sqlalchemy.operations.resend_review import (
+    KnownConsumers,
+    ResendReview,
+    ResendReviewer,
+)
 from pragmatic_ddd_sqlalchemy.operations.status import (
     StatusReport,
     blocked_aggregates,
@@ -95,6 +100,10 @@ class OutboxOperations:
 
     store: SqlAlchemyOutboxStore = attrs.field(validator=of_type(SqlAlchemyOutboxStore))
     batch_size: int = attrs.field(default=500, kw_only=True)
+    # Set by an application, which can gain subscribers later.
+    _consumers: Callable[[], KnownConsumers] = attrs.field(
+        default=KnownConsumers, kw_only=True, repr=False, eq=False
+    )
 
     def __attrs_post_init__(self) -> None:
         check_count("batch_size", self.batch_size)
@@ -280,6 +289,7 @@ class OutboxOperations:
         *,
         since: dt.datetime,
         until: dt.datetime | None = None,
+        allow_repeats: bool = False,
         on_progress: Progress = no_progress,
     ) -> int:
         """Requeue the messages that were marked SENT in a time range, and return their number.
@@ -292,16 +302,52 @@ class OutboxOperations:
         their order, but follow the messages that were stored meanwhile.
 
         A message that is sent again gets a new ``sent_at``, so a second call with the same
-        ``until`` continues an interrupted one.
+        ``until`` continues an interrupted one. Archived messages are not resent: a warning in the
+        log says how many of them are in the range.
 
         Args:
             since: The start of the range, on the database's clock.
             until: Its end. Without it, unconfirmed messages and those that are sent during the
                 call are repeated too, so that they follow their aggregate's resent ones.
+            allow_repeats: Resend even if a subscriber in this database may handle events again.
             on_progress: Called after each batch.
+
+        Raises:
+            ConfigurationError: A subscriber's deduplication rows for some of the events may have
+                been purged. Nothing was changed. The error names a ``since`` that is safe.
+        """
+        for warning in self.review_resend(since, until, allow_repeats=allow_repeats).warnings:
+            _logger.warning("%s", warning)
+        return self.resend_reviewed(since, until, on_progress)
+
+    def review_resend(
+        self, since: dt.datetime, until: dt.datetime | None, *, allow_repeats: bool
+    ) -> ResendReview:
+        """Run the checks of ``resend``, and change nothing.
+
+        :meta private:
         """
         check_instant("since", since)
         check_range(since, until)
+        check_type("allow_repeats", allow_repeats, bool)
+        now = self.database_time()
+        reviewer = ResendReviewer(
+            transactions=self._transactions,
+            archive=self.store.archive,
+            consumers=self._consumers(),
+            since=since,
+            until=until or max(since, now),
+            now=now,
+        )
+        return reviewer.review(allow_repeats=allow_repeats)
+
+    def resend_reviewed(
+        self, since: dt.datetime, until: dt.datetime | None, on_progress: Progress
+    ) -> int:
+        """Run the rest of ``resend``, after ``review_resend``.
+
+        :meta private:
+        """
         now = self.database_time()
         end = now if until is None else min(until, now)
         if since > end:

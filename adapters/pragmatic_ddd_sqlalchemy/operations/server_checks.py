@@ -13,12 +13,12 @@ from pragmatic_ddd.application.diagnosis import Severity
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit, is_in_memory
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
-from pragmatic_ddd_sqlalchemy.errors import DDL, is_read_only, server_code
+from pragmatic_ddd_sqlalchemy.errors import DDL, is_denied, is_read_only, server_code
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL, OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.row_security import hidden_rows
+from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
 from pragmatic_ddd_sqlalchemy.tables import DURABLE_DDL
 
-# PostgreSQL's SQLSTATE, and MySQL's numbers for a database, table, column and global privilege.
-_DENIED = frozenset({"42501", 1044, 1142, 1143, 1227})
 _MISSING_TABLE = frozenset({"42P01", "3F000", 1146})
 _MAX_LISTED_TRANSACTIONS = 5
 
@@ -78,7 +78,7 @@ def warning(problem: str, fix: str) -> Problem:
 
 def is_permission_error(error: BaseException) -> bool:
     """Return whether a missing privilege has caused a store's error."""
-    return isinstance(error.__cause__, DBAPIError) and server_code(error.__cause__) in _DENIED
+    return isinstance(error.__cause__, DBAPIError) and is_denied(error.__cause__)
 
 
 def index_problems(table: sa.Table, connection: sa.Connection) -> Iterator[Problem]:
@@ -123,7 +123,7 @@ def grant_problems(
     """Find the privileges that the user lacks on a table."""
     name, user = _name_of(table, connection), _current_user(connection)
     try:
-        missing = ", ".join(one for one in needed if _is_denied(table, one, connection))
+        missing = ", ".join(one for one in needed if _lacks_privilege(table, one, connection))
     except DBAPIError as error:
         if server_code(error) in _MISSING_TABLE:
             raise CheckSkippedError(f"table {name} does not exist") from None
@@ -138,6 +138,19 @@ def grant_problems(
         for sequence in connection.scalars(_DENIED_SEQUENCE, {"table": name}).all():
             fix = f"GRANT USAGE ON SEQUENCE {sequence} TO {user}"
             yield Problem(f"user {user} lacks USAGE on {sequence}", fix)
+
+
+def row_security_problems(table: sa.Table, connection: sa.Connection) -> Iterator[Problem]:
+    """Find row-level security that hides rows of a table from the user."""
+    if (hidden := hidden_rows(table, connection)) is not None:
+        severity = Severity.ERROR if hidden.is_certain else Severity.WARNING
+        yield Problem(hidden.problem, hidden.fix, severity)
+
+
+def unused_archive(outbox: sa.Table, connection: sa.Connection) -> Iterator[Problem]:
+    """Find the archive of an outbox whose store has none."""
+    if (archive := find_archive(outbox, connection)) is not None:
+        yield warning(describe_unused(archive, outbox), ARCHIVE_ADVICE)
 
 
 def isolation_problems(connection: sa.Connection) -> Iterator[Problem]:
@@ -180,7 +193,7 @@ def long_transactions(
     try:
         rows = connection.execute(query, {"schema": schema_of(table, connection)}).all()
     except DBAPIError as error:
-        if server_code(error) not in _DENIED:
+        if not is_denied(error):
             raise
         raise hidden from None
     old = [row for row in rows if row[2] is not None and row[2] >= threshold.total_seconds()]
@@ -198,7 +211,7 @@ def _generates_ids(table: sa.Table) -> bool:
     return table.info.get(DDL) in (OUTBOX_DDL, DURABLE_DDL) and "id" in table.c
 
 
-def _is_denied(table: sa.Table, privilege: str, connection: sa.Connection) -> bool:
+def _lacks_privilege(table: sa.Table, privilege: str, connection: sa.Connection) -> bool:
     columns = [_quoted(one.name, connection) for one in table.c if one.identity is None]
     fragments = {
         "columns": ", ".join(columns),
@@ -208,9 +221,9 @@ def _is_denied(table: sa.Table, privilege: str, connection: sa.Connection) -> bo
     try:
         TableSql.portable(table, _PROBES[privilege], fragments).on(connection).execute(connection)
     except DBAPIError as error:
-        if server_code(error) not in _DENIED and not is_read_only(error):
+        if not is_denied(error) and not is_read_only(error):
             raise
-        return server_code(error) in _DENIED
+        return is_denied(error)
     finally:
         connection.rollback()
     return False

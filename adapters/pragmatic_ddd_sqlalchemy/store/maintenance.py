@@ -17,6 +17,7 @@ from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.dialects.dialect import Statements
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import Row, as_json, distinct_keys, truncated
+from pragmatic_ddd_sqlalchemy.store.archives import ArchiveGuard
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions, back_off
 
@@ -41,6 +42,11 @@ class Maintenance:
     transactions: StoreTransactions
     horizon: dt.timedelta
     archive: sa.Table | None = None
+    _guard: ArchiveGuard = attrs.field(init=False)
+
+    @_guard.default
+    def _new_guard(self) -> ArchiveGuard:
+        return ArchiveGuard(self.transactions.table)
 
     def reschedule(self) -> int:
         """Park rows that a dead letter blocks, and correct due times after a clock step."""
@@ -55,11 +61,14 @@ class Maintenance:
 
         def work(connection: sa.Connection) -> int:
             ids = sorted(self.statements.lock_purgeable.execute(connection, oldest).scalars().all())
-            if ids:
-                if self.archive is not None:
-                    _copy(connection, self.transactions.table, self.archive, ids)
-                self.statements.delete.execute(connection, {"batch": as_json(ids)})
-            return len(ids)
+            if not ids:
+                return 0
+            if self.archive is not None:
+                _copy(connection, self.transactions.table, self.archive, ids)
+            elif not self._guard.allows_delete(connection, is_full_batch=len(ids) == batch_size):
+                return 0
+            # Not len(ids): if row-level security keeps the rows, callers would repeat it forever.
+            return self.statements.delete.execute(connection, {"batch": as_json(ids)}).rowcount
 
         return self.transactions.write(work)
 

@@ -42,6 +42,7 @@ from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.dialects.sqlite import NEEDS_SERVER
 from pragmatic_ddd_sqlalchemy.errors import DDL
+from pragmatic_ddd_sqlalchemy.row_security import warn_of_hidden_rows
 from pragmatic_ddd_sqlalchemy.rows import (
     as_json,
     batches,
@@ -110,7 +111,8 @@ class SqlAlchemyOutboxStore:
         separate_pool: Use a separate pool with the engine's settings, so that the relay does not
             compete with the application for connections. Call ``close`` when done.
         archive: A table from ``outbox_archive_table``. ``purge`` then moves rows there, each batch
-            in one transaction. Set it in every process that purges or runs a relay.
+            in one transaction. Set it in every process that purges or runs a relay: a store without
+            it purges nothing if it finds the outbox's archive in the database.
         notify: Wake relays in other processes with PostgreSQL's LISTEN/NOTIFY, in addition to their
             polling. Set it in writers and relays. Needs psycopg, psycopg2 or asyncpg.
         mode: ``relay``, ``switching`` or ``cdc``; see ``OutboxMode``. In the last two, the store
@@ -407,14 +409,16 @@ class SqlAlchemyOutboxStore:
     def validate_schema(self, table: sa.Table | None = None) -> None:
         """Call ``validate_schema`` for a table, on a sync or async engine.
 
-        By default, it validates the outbox table and the archive, if there is one.
+        By default, it validates the outbox table and the archive, if there is one. It logs a
+        warning if row-level security may hide rows from this user.
         """
 
         def validate(engine: sa.Engine) -> None:
             with interruptible(engine):
-                validate_schema(engine, self.table if table is None else table)
-                if table is None and self.archive is not None:
-                    validate_schema(engine, self.archive)
+                for checked in (self.table, self.archive) if table is None else (table,):
+                    if checked is not None:
+                        validate_schema(engine, checked)
+                        warn_of_hidden_rows(engine, checked)
 
         self._store_transactions.pool.run(validate)
 

@@ -301,6 +301,7 @@ def test_purge_does_not_bypass_an_archive(cli, store, module):
     send(store, "a-1")
 
     cli("purge --older-than 0s --yes").assert_error(2, "pass --app")
+    assert "archive=True" in cli("purge --older-than 0s --yes --app", f"{module}:app").err
     assert cli("purge --older-than 0s --yes --json --app", app).json["changed"] == 1
     with store.engine.connect() as connection:
         assert connection.scalar(sa.text("SELECT message_id FROM outbox_archive")) == "a-1"

@@ -172,11 +172,12 @@ def test_an_event_recorded_on_a_connection(
 
 def test_a_batch_of_the_purge(database: BenchDatabase) -> None:
     store = database.store()
-    refill(database, Rows(count=300, status="SENT"))
+    refill(database, Rows(count=500, status="SENT"))
 
     def purge() -> None:
         assert store.purge(older_than=dt.timedelta(), batch_size=200) == 200
 
+    purge()  # the first batch of a series also looks for an archive
     statements = _executed(database, purge)
 
     _check(statements, _BUDGETS[database.kind].purge_batch)

@@ -1,0 +1,114 @@
+"""Finds the archive that other processes use for an outbox, for a store that was given none.
+
+Nothing records which outbox an archive belongs to, so this reads the catalog of the outbox's
+schema. Both kinds of table are recognized by the indexes that are named after them. A renamed
+archive keeps its old index names, so renaming it is how an operator stops archiving.
+"""
+
+import logging
+import math
+import time
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.errors import is_denied
+from pragmatic_ddd_sqlalchemy.tables import outbox_archive_table, outbox_message
+
+_logger = logging.getLogger(__name__)
+
+ARCHIVE_ADVICE = (
+    "pass archive=True to Application, or archive= to a custom store; to stop archiving, remove "
+    "that argument from every process, and then rename or drop the archive table"
+)
+
+_DEFAULT_ARCHIVE = "outbox_archive"
+_SAMPLED_ROWS = 1000
+_RECHECK_SECONDS = 10.0
+_LOG_EVERY_SECONDS = 3600.0
+_INDEXES = {
+    "postgresql": """
+SELECT t.relname, i.relname FROM pg_index AS x
+JOIN pg_class AS t ON t.oid = x.indrelid JOIN pg_class AS i ON i.oid = x.indexrelid
+WHERE t.relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass(
+    concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text)))))
+""",
+    "mysql": """
+SELECT table_name, index_name FROM information_schema.statistics
+WHERE table_schema = COALESCE(:schema, DATABASE()) AND seq_in_index = 1
+""",
+    "sqlite": "SELECT tbl_name, name FROM sqlite_master WHERE type = 'index' AND :schema IS NULL",
+}
+
+
+def find_archive(outbox: sa.Table, connection: sa.Connection) -> sa.Table | None:
+    """Return the table in the outbox's schema that appears to be its archive, if there is one."""
+    location = {"schema": schema_of(outbox, connection), "name": outbox.name}
+    rows = TableSql(outbox, _INDEXES).on(connection).execute(connection, location)
+    indexes = {(str(table), str(index)) for table, index in rows}
+    archives = {
+        table: outbox_archive_table(sa.MetaData(), table, outbox.schema)
+        for table in sorted({table for table, _ in indexes} - {outbox.name})
+        if table == _DEFAULT_ARCHIVE
+        or {(table, f"{table}_aggregate"), (table, f"{table}_ended")} <= indexes
+    }
+    if (named_after_outbox := archives.get(f"{outbox.name}_archive")) is not None:
+        return named_after_outbox
+    outboxes = {table for table, index in indexes if index == f"{table}_hindered"}
+    if outboxes <= {outbox.name}:
+        return next(iter(archives.values()), None)
+    default = archives.get(_DEFAULT_ARCHIVE)
+    if default is None or outbox.name != outbox_message.name:
+        return None
+    return None if _holds_only_other_aggregates(default, outbox, connection) else default
+
+
+def describe_unused(archive: sa.Table, outbox: sa.Table) -> str:
+    """Say why a process does not purge."""
+    return (
+        f"{outbox.fullname} has the archive {archive.fullname}, which this process is not "
+        "configured to use, so it purges nothing"
+    )
+
+
+@attrs.define(eq=False)
+class ArchiveGuard:
+    """Keeps a store without an archive from deleting rows that other processes would archive."""
+
+    outbox: sa.Table
+    _allowed_until: float = attrs.field(default=-math.inf, init=False)
+    _logged_at: float = attrs.field(default=-math.inf, init=False)
+
+    def allows_delete(self, connection: sa.Connection, *, is_full_batch: bool) -> bool:
+        """Return whether a batch may be deleted, and log the reason if not."""
+        now = time.monotonic()
+        if is_full_batch and now < self._allowed_until:  # the catalog can be slow to read
+            return True
+        archive = find_archive(self.outbox, connection)
+        if archive is None:
+            self._allowed_until = now + _RECHECK_SECONDS
+        elif now >= self._logged_at + _LOG_EVERY_SECONDS:
+            self._logged_at = now
+            _logger.warning("%s: %s", describe_unused(archive, self.outbox), ARCHIVE_ADVICE)
+        return archive is None
+
+
+def _holds_only_other_aggregates(
+    archive: sa.Table, outbox: sa.Table, connection: sa.Connection
+) -> bool:
+    oldest = sa.select(outbox.c.aggregate_type).order_by(outbox.c.id).limit(_SAMPLED_ROWS)
+    own_types = set(connection.scalars(oldest))
+    any_row = sa.select(archive.c.id).limit(1)
+    own_row = any_row.where(archive.c.aggregate_type.in_(own_types))
+    try:
+        with connection.begin_nested():
+            if not own_types or connection.scalar(any_row) is None:
+                return False
+            return connection.scalar(own_row) is None
+    except DBAPIError as error:
+        if not is_denied(error):  # a relay needs only INSERT on its archive
+            raise
+        return False

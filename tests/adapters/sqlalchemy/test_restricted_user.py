@@ -1,0 +1,90 @@
+"""A PostgreSQL user from whom row-level security or missing grants hide rows."""
+
+import datetime as dt
+import secrets
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyOutboxStore,
+    durable_tables,
+    outbox_archive_table,
+    outbox_table,
+)
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, DatabaseChecks
+from tests.databases import postgresql_engine
+
+pytestmark = pytest.mark.service("postgresql")
+
+
+@pytest.fixture
+def owner():
+    engine = postgresql_engine()
+    yield engine
+    engine.dispose()
+
+
+def execute(engine, statements):
+    with engine.begin() as connection:
+        connection.exec_driver_sql(statements)
+
+
+@pytest.fixture
+def store(owner):
+    """A store with one SENT row, whose user has grants only on the outbox."""
+    name = f"restricted_{secrets.token_hex(4)}"
+    table = outbox_table(sa.MetaData(schema=name))
+    execute(owner, f"CREATE SCHEMA {name}; CREATE USER {name} PASSWORD '{name}'")
+    table.create(owner)
+    execute(owner, f"GRANT USAGE ON SCHEMA {name} TO {name}; GRANT ALL ON {table} TO {name}")
+    engine = sa.create_engine(owner.url.set(username=name, password=name))
+    store = SqlAlchemyOutboxStore(engine, table)
+    store.store([a_message()])
+    store.mark_sent(delivered(*store.claim_pending(batch_size=1, lease=A_MINUTE)))
+    yield store
+    engine.dispose()
+    execute(owner, f"DROP SCHEMA {name} CASCADE; DROP USER {name}")
+
+
+def grants_status(store):
+    results = DatabaseChecks(store).run(skip=set(CHECKS) - {"grants"})
+    return next(result.status for result in results if result.check == "grants")
+
+
+@pytest.mark.parametrize(
+    ("policies", "status"),
+    [
+        (["TO CURRENT_USER USING (true)"], "error"),
+        (["USING (aggregate_id = 'tenant')"], "warning"),
+        (["USING (true)", "AS RESTRICTIVE USING (id < 0)"], "warning"),
+        (["FOR SELECT USING (true)", "FOR UPDATE USING (true)"], "warning"),
+        (["USING (true)"], "ok"),
+    ],
+)
+def test_row_level_security_is_reported_if_it_can_hide_rows(owner, store, policies, status, caplog):
+    execute(owner, f"ALTER TABLE {store.table} ENABLE ROW LEVEL SECURITY")
+    for number, policy in enumerate(policies):
+        execute(owner, f"CREATE POLICY policy_{number} ON {store.table} {policy}")
+
+    store.validate_schema()
+
+    assert ("row-level security" in caplog.text) == (status != "ok")
+    assert grants_status(store) == status
+    assert grants_status(SqlAlchemyOutboxStore(owner, store.table)) == "ok"
+    assert store.purge(older_than=dt.timedelta()) == (1 if status == "ok" else 0)
+
+
+def test_unreadable_tables_stop_a_purge_but_not_a_resend(owner, store, caplog):
+    metadata = store.table.metadata
+    outbox_table(metadata, "billing_outbox")
+    outbox_archive_table(metadata)
+    durable_tables(metadata)
+    metadata.create_all(owner)
+
+    assert store.purge(older_than=dt.timedelta()) == 0
+    assert OutboxOperations(store).resend(since=dt.datetime(2020, 1, 1, tzinfo=dt.UTC)) == 1
+    assert "counting them needs SELECT" in caplog.text
+    assert "may not read the subscribers' tables" in caplog.text
