@@ -1,12 +1,4 @@
-"""Turns a subscription into the function that an event manager calls.
-
-From the outside in::
-
-    the cause of new events ─▶ middleware ─▶ inbox or transaction ─▶ injection ─▶ handler
-
-Event managers call subscribers in threads. For an ``async def``, that thread waits while the
-coroutine runs on the event loop, so order, retries and dead letters work as for a plain function.
-"""
+"""Builds the stages of a subscription, and checks them before the first event."""
 
 import asyncio
 import contextvars
@@ -14,55 +6,36 @@ import functools
 import inspect
 import logging
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, TypeVar, cast
 
 import attrs
 import punq
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
-from sqlalchemy.util import await_only, greenlet_spawn
+from sqlalchemy.util import greenlet_spawn
 
-from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.inbox import OnceSubscriber, Wait, once
 from pragmatic_ddd.application.inbox.namespaces import stored_name
-from pragmatic_ddd.application.message_context import MessageContext, current_cause
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import IBroadcastMessenger, ISubscriberRegistry
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IInbox
-from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+from pragmatic_ddd_app.durable.delivery_transaction import Work
+from pragmatic_ddd_app.handler_stages import HandlerStages, Run, begin_work, finished, values_of
 from pragmatic_ddd_app.injection import Injector, Source
 from pragmatic_ddd_app.middleware import (
     Middleware,
-    await_inside,
-    call_inside,
-    in_thread,
-    needs_loop,
 )
 from pragmatic_ddd_app.sessions import SessionFactory, Sessions
 from pragmatic_ddd_app.subscribers import Subscription
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, SqlAlchemyUnitOfWork, SqlAlchemyWatermarkInbox
 from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH
-from pragmatic_ddd_sqlalchemy.unit_of_work import OWNED_BY_HANDLER
 
 _logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Handler: TypeAlias = Callable[[Any], object]
-Run: TypeAlias = Callable[[Coroutine[Any, Any, Any]], Any]
-Work: TypeAlias = Session | SqlAlchemyUnitOfWork
-
-_ASYNC_SESSION = "pragmatic_ddd.async_session"  # a key in the info of its sync session
-
-
-class Transactional(NamedTuple):
-    """A handler that needs a session: ``handle`` takes the event and the result of ``begin``."""
-
-    begin: Callable[[], Work]
-    handle: Callable[[Any, Work], object]
 
 
 @attrs.frozen(kw_only=True)
@@ -95,93 +68,68 @@ class HandlerContext:
 
     def register(self, subscriptions: Sequence[Subscription], to: ISubscriberRegistry) -> None:
         """Register the handlers for their events. If one cannot be built, register none."""
-        for one, handler in [(one, self._handler(one)) for one in subscriptions]:
-            one.register(to, handler, self.condition(one))
+        for stages in [self._non_durable_stages(subscription) for subscription in subscriptions]:
+            stages.subscription.register(to, stages.receive, self.condition(stages.subscription))
 
-    def condition(self, one: Subscription) -> Handler | None:
+    def condition(self, subscription: Subscription) -> Handler | None:
         """Return a subscriber's condition as a blocking function."""
-        return one.condition and _blocking(one.condition, self._run)
+        if (condition := subscription.condition) is None:
+            return None
+        return lambda event: finished(condition(event), self._run)
 
-    def runner(self, one: Subscription) -> Run:
-        """Return the function that runs a subscriber's coroutines, inside ``around``."""
-        has_middleware = self.middleware or one.middleware
-        return await_only if has_middleware and one.runs_in_task else self._run
+    def stages(self, subscription: Subscription, *, is_durable: bool) -> HandlerStages:
+        """Return a handler's stages. If it takes a session, the caller chooses the transaction."""
+        stages = HandlerStages(
+            subscription=subscription,
+            is_durable=is_durable,
+            layers=(*self.middleware, *subscription.middleware),
+            propagate=self.propagate,
+            run_on_loop=self._run,
+        )
+        if isinstance(subscription.handler, OnceSubscriber):
+            stages.inbox = self._in_namespace(subscription.handler)
+        elif subscription.parameters:
+            self._add_injection(stages)
+        return stages
 
-    def around(self, one: Subscription) -> Callable[[DomainEvent, Handler], None]:
-        """Return a function that calls a handler inside the middleware, with its event as cause."""
-        middleware = (*self.middleware, *one.middleware)
-        on_loop = one.is_async or any(map(needs_loop, middleware))
-        spawn = greenlet_spawn if one.runs_in_task else in_thread
+    def built_in_inbox(self, stages: HandlerStages, begin: Callable[[], Work]) -> Handler:
+        """Return the ``inbox`` of stages with ``inbox=True`` or ``inbox="watermark"``."""
+        inbox: IInbox[Any] = SqlAlchemyInbox(begin, self.inbox_table)
+        if stages.subscription.inbox == "watermark":
+            inbox = SqlAlchemyWatermarkInbox(begin, self.watermark_table, unplaced=inbox)
+        if stages.subscription.is_async:
+            inbox = _InboxOnLoop(inbox, stages.run)
+        return self._once(stages, inbox)
 
-        def call(event: DomainEvent, core: Handler) -> None:
-            def handle() -> None:
-                reject_unfinished(core(event))
+    def _non_durable_stages(self, subscription: Subscription) -> HandlerStages:
+        stages = self.stages(subscription, is_durable=False)
+        if stages.begin is not None and subscription.inbox:
+            stages.inbox = self.built_in_inbox(stages, stages.begin)
+        return stages
 
-            token = current_cause.set((event, self.propagate))
-            try:
-                if not middleware:
-                    handle()
-                elif on_loop:
-                    context = MessageContext.of(event, one.name)
-                    self._run(await_inside(middleware, context, lambda: spawn(handle)))
-                else:
-                    call_inside(middleware, MessageContext.of(event, one.name), handle)
-            finally:
-                current_cause.reset(token)
-
-        return call
-
-    def prepare(self, one: Subscription, run: Run) -> Handler | Transactional:
-        """Return the handler with its arguments, and with its inbox if that is a custom one."""
-        if isinstance(one.handler, OnceSubscriber):
-            return self._in_namespace(one.handler)
-        if not one.parameters:
-            return _blocking(one.handler, run)
-        injector = Injector(
-            subscriber=one.name,
-            handler=one.handler,
-            parameters=one.parameters,
+    def _add_injection(self, stages: HandlerStages) -> None:
+        subscription = stages.subscription
+        stages.injector = Injector(
+            subscriber=subscription.name,
+            handler=subscription.handler,
+            parameters=subscription.parameters,
             container=self.container,
             messenger=self.messenger,
         )
-        self._warn_of_service_in_place_of_session(one)
-        new_session = self._session_factory(one)
-        sources = self._sources(one, injector, new_session)
-        if not isinstance(one.inbox, bool | str):
-            call = _blocking(lambda e, work: injector.call(e, {Source.CUSTOM_INBOX: work}), run)
-            return self._once(one, one.inbox, call)
-        if sources.isdisjoint({Source.SESSION, Source.UNIT_OF_WORK}):
-            return _blocking(lambda event: injector.call(event, {}), run)
-        if not (self.middleware or one.middleware):
-            self._check_bind(one, new_session)
-        begin = functools.partial(_begin, new_session, as_unit=Source.UNIT_OF_WORK in sources)
+        self._warn_of_service_in_place_of_session(subscription)
+        new_session = self._session_factory(subscription)
+        sources = self._sources(subscription, stages.injector, new_session)
+        if not isinstance(subscription.inbox, bool | str):
+            stages.inbox = self._once(stages, subscription.inbox)
+        elif not sources.isdisjoint({Source.SESSION, Source.UNIT_OF_WORK}):
+            if not stages.layers:
+                self._check_bind(subscription, new_session)
+            as_unit = Source.UNIT_OF_WORK in sources
+            stages.begin = functools.partial(begin_work, new_session, as_unit=as_unit)
 
-        def handle(event: DomainEvent, work: Work) -> object:
-            result = injector.call(event, _values_of(work))
-            return await_only(result) if self.sessions.is_async else result
-
-        return Transactional(begin, handle)
-
-    def in_transaction(self, one: Subscription, prepared: Transactional, run: Run) -> Handler:
-        """Return the handler in its inbox, or else in a plain transaction."""
-        begin, handle = prepared
-        if not one.inbox:
-            transact = functools.partial(_transact, begin, handle)
-            return (lambda e: run(greenlet_spawn(transact, e))) if one.is_async else transact
-        inbox: IInbox[Any] = SqlAlchemyInbox(begin, self.inbox_table)
-        if one.inbox == "watermark":
-            inbox = SqlAlchemyWatermarkInbox(begin, self.watermark_table, unplaced=inbox)
-        return self._once(one, _InboxOnLoop(inbox, run) if one.is_async else inbox, handle)
-
-    def _handler(self, one: Subscription) -> Handler:
-        run, around = self.runner(one), self.around(one)
-        found = self.prepare(one, run)
-        core = self.in_transaction(one, found, run) if isinstance(found, Transactional) else found
-        return lambda event: around(event, core)
-
-    def _warn_of_service_in_place_of_session(self, one: Subscription) -> None:
-        second = one.parameters[0]
-        if not one.inbox or self.container is None or second.source is not Source.SESSION:
+    def _warn_of_service_in_place_of_session(self, subscription: Subscription) -> None:
+        second = subscription.parameters[0]
+        if not subscription.inbox or self.container is None or second.source is not Source.SESSION:
             return
         is_class = isinstance(second.annotation, type) and not (
             second.is_sync(subclasses=True) or second.is_async
@@ -190,26 +138,29 @@ class HandlerContext:
             _logger.warning(
                 "subscriber %r: with an inbox, the second parameter %r receives the session, not a "
                 "%s; add a session parameter before it",
-                *(one.name, second.name, second.annotation.__qualname__),
+                subscription.name,
+                second.name,
+                second.annotation.__qualname__,
             )
 
-    def _session_factory(self, one: Subscription) -> SessionFactory:
-        wanted = one.session_class(is_engine_async=self.sessions.is_async)
+    def _session_factory(self, subscription: Subscription) -> SessionFactory:
+        wanted = subscription.session_class(is_engine_async=self.sessions.is_async)
         try:
             return self.sessions.of_class(wanted)
         except TypeError as error:
             problem = (
-                f"subscriber {one.name!r}: cannot create a {wanted.__qualname__ if wanted else ''} "
+                f"subscriber {subscription.name!r}: cannot create a "
+                f"{wanted.__qualname__ if wanted else ''} "
                 f"({error}); pass its factory as Application(sessions=...)"
             )
-            if not one.inbox:
+            if not subscription.inbox:
                 raise SubscriptionError(problem) from error
             _logger.warning("%s. It gets the default session instead", problem)
             return self.sessions.default  # type: ignore[no-any-return]
 
-    def _check_bind(self, one: Subscription, new_session: SessionFactory) -> None:
+    def _check_bind(self, subscription: Subscription, new_session: SessionFactory) -> None:
         """Reject a session that needs context variables, which a subscriber's thread lacks."""
-        session = _begin(new_session, as_unit=False)
+        session = begin_work(new_session, as_unit=False)
         if session.bind is not None:
             return
         try:
@@ -218,28 +169,34 @@ class HandlerContext:
             pass  # it has a bind for each model
         except Exception as error:
             raise SubscriptionError(
-                f"subscriber {one.name!r}: sessions cannot find its engine in a background thread "
-                f"({type(error).__name__}): provide its context with middleware, as in "
-                "middleware=[lambda _: flask_app.app_context()]"
+                f"subscriber {subscription.name!r}: sessions cannot find its engine in a "
+                f"background thread ({type(error).__name__}): provide its context with "
+                "middleware, as in middleware=[lambda _: flask_app.app_context()]"
             ) from error
 
     def _sources(
-        self, one: Subscription, injector: Injector, new_session: SessionFactory
+        self, subscription: Subscription, injector: Injector, new_session: SessionFactory
     ) -> set[Source]:
         """Check the handler's services, and return where its arguments come from."""
-        if all(each.source is not Source.CONTAINER for each in one.parameters):
-            return {each.source for each in one.parameters}
+        if all(parameter.source is not Source.CONTAINER for parameter in subscription.parameters):
+            return {parameter.source for parameter in subscription.parameters}
         placeholder = _Placeholder(aggregate_id="startup-check")
-        if one.has_custom_inbox or one.is_async != self.sessions.is_async:
+        if subscription.has_custom_inbox or subscription.is_async != self.sessions.is_async:
             return injector.sources(placeholder, {})
-        work = _begin(new_session, as_unit=True)
+        work = begin_work(new_session, as_unit=True)
         try:
-            return injector.sources(placeholder, _values_of(work))
+            return injector.sources(placeholder, values_of(work))
         finally:
             cast("SqlAlchemyUnitOfWork", work).session.close()
 
-    def _once(self, one: Subscription, inbox: IInbox[Any], handle: Callable[..., Any]) -> Handler:
-        return self._in_namespace(once(inbox, one.name, handle, on_gap=one.on_gap or Wait()))
+    def _once(self, stages: HandlerStages, inbox: IInbox[Any]) -> Handler:
+        subscriber: OnceSubscriber[DomainEvent, Any] = once(
+            inbox,
+            stages.subscription.name,
+            lambda event, work: stages.injection([event], work),
+            on_gap=stages.subscription.on_gap or Wait(),
+        )
+        return self._in_namespace(subscriber)
 
     def _in_namespace(self, handler: OnceSubscriber[Any, Any]) -> Handler:
         if self.namespace is None:
@@ -296,41 +253,3 @@ class _InboxOnLoop:
     ) -> Handling | EventGap:
         handling = greenlet_spawn(self.inbox.handle, arrival, handler, past_gap=past_gap)
         return cast("Handling | EventGap", self.run(handling))
-
-
-def _blocking(function: Callable[..., Any], run: Run) -> Callable[..., Any]:
-    """Return a function for a thread, which runs an awaitable result on the event loop."""
-
-    def call(*arguments: object) -> object:
-        result = function(*arguments)
-        return run(result) if inspect.iscoroutine(result) else result
-
-    return call
-
-
-def _begin(new_session: SessionFactory, *, as_unit: bool) -> Any:  # noqa: ANN401
-    session = new_session()
-    session.info[OWNED_BY_HANDLER] = True
-    if isinstance(session, AsyncSession):
-        session.info[_ASYNC_SESSION] = session
-        session = session.sync_session
-    return SqlAlchemyUnitOfWork(session) if as_unit else session
-
-
-def _values_of(work: Work) -> dict[Source, object]:
-    """Return the session and the unit of work in the form that the handler uses."""
-    if isinstance(work, Session):
-        return {Source.SESSION: work.info.get(_ASYNC_SESSION, work)}
-    if (session := work.session.info.get(_ASYNC_SESSION)) is None:
-        return {Source.SESSION: work.session, Source.UNIT_OF_WORK: work}
-    return {Source.SESSION: session, Source.UNIT_OF_WORK: AsyncUnitOfWork(session, work=work)}
-
-
-def _transact(
-    begin: Callable[[], Work], handle: Callable[[DomainEvent, Work], object], event: DomainEvent
-) -> None:
-    """Run a handler without an inbox, and commit what it has not committed itself."""
-    with begin() as work:
-        reject_unfinished(handle(event, work))
-        # The session stays usable after its unit of work has ended.
-        (work if isinstance(work, Session) or not work.has_ended else work.session).commit()

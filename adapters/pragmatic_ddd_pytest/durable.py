@@ -32,7 +32,8 @@ from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration
-from pragmatic_ddd_app.durable.handlers import Deliveries, DurableHandlers, Events
+from pragmatic_ddd_app.durable.delivery_transaction import Deliveries, Events
+from pragmatic_ddd_app.durable.handlers import DurableHandlers
 from pragmatic_ddd_app.durable.setup import DurableSetup
 from pragmatic_ddd_app.handlers import HandlerContext
 from pragmatic_ddd_app.subscribers import Subscription

@@ -1,0 +1,103 @@
+"""The transaction in which a durable handler runs, and its deliveries are marked as DONE."""
+
+import contextlib
+import datetime as dt
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeAlias
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from pragmatic_ddd.application.durable.config import RetryLater
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery
+from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
+from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
+from pragmatic_ddd_sqlalchemy.errors import is_aborted_by_peer
+from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions
+from pragmatic_ddd_sqlalchemy.transactions import back_off
+
+Events: TypeAlias = Sequence[DomainEvent]
+Deliveries: TypeAlias = Sequence[ClaimedDelivery]
+Work: TypeAlias = Session | SqlAlchemyUnitOfWork
+
+_MAX_CONFLICTS = 8
+_CONTENTION_DELAY = dt.timedelta(milliseconds=500)
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class DeliveryTransaction:
+    """Runs the transactions of one handler. Thread-safe.
+
+    Attributes:
+        transactions: Begins, guards and commits them.
+        complete: Marks deliveries as DONE on a connection.
+        inbox: The inbox in which the events are also recorded, with ``inbox=True``.
+        inbox_name: The subscriber's name in that inbox.
+        is_saga: Whether the handler is a saga's.
+    """
+
+    transactions: HandlerTransactions[Work]
+    complete: Callable[[sa.Connection, Deliveries], None]
+    inbox: InboxSql | None
+    inbox_name: str
+    is_saga: bool
+
+    def run(
+        self, events: Events, deliveries: Deliveries, handle: Callable[[Events, Work], object]
+    ) -> None:
+        """Use no attempt for a deadlock or a serialization failure, which concurrency causes."""
+        for number in range(1, _MAX_CONFLICTS + 1):
+            try:
+                self._run_once(events, deliveries, handle)
+            except Exception as error:
+                if not any(map(is_aborted_by_peer, (error, error.__cause__))):
+                    raise
+                if number == _MAX_CONFLICTS:
+                    if self.is_saga:  # many aggregates contend for one instance by design
+                        raise RetryLater(_CONTENTION_DELAY) from error
+                    raise
+                back_off(number)
+            else:
+                return
+
+    def _run_once(
+        self, events: Events, deliveries: Deliveries, handle: Callable[[Events, Work], object]
+    ) -> None:
+        new_events = events
+
+        def mark_done(connection: sa.Connection) -> None:
+            nonlocal new_events
+            self.complete(connection, deliveries)
+            new_events = [event for event in events if self._is_new(connection, event)]
+
+        def handle_new_events(work: Work) -> None:
+            if new_events:
+                handle(new_events, work)
+
+        self.transactions.run(mark_done, handle_new_events, (events[0].event_id,))
+
+    def _is_new(self, connection: sa.Connection, event: DomainEvent) -> bool:
+        """Record an event in the inbox, if there is one."""
+        if self.inbox is None:
+            return True
+        row = {"subscriber": self.inbox_name, "message_id": event.event_id}
+        return self.inbox.insert(connection, row)
+
+
+@contextlib.contextmanager
+def pool_timeout_as_outage() -> Iterator[None]:
+    """Use no attempt if a handler has waited in vain for a connection of its own."""
+    try:
+        yield
+    except (sa.exc.TimeoutError, OutboxStoreError) as error:
+        causes = error, error.__cause__
+        is_timeout = any(isinstance(cause, sa.exc.TimeoutError) for cause in causes)
+        if not is_timeout or isinstance(error, InboxUnavailableError):
+            raise
+        raise InboxUnavailableError(
+            "the connection pool is exhausted: take the session as a parameter instead of opening "
+            "one, raise pool_size, or lower the concurrency"
+        ) from error
