@@ -1,5 +1,6 @@
 """Detects consumer groups that share an inbox name, and moves history into a new namespace."""
 
+import datetime as dt
 import functools
 import logging
 from collections.abc import Callable, Iterator, Sequence
@@ -10,7 +11,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.inbox import CachedInbox, OnceSubscriber
 from pragmatic_ddd.application.inbox.namespaces import stored_name
-from pragmatic_ddd.application.threads import JoinableThread, WakeUp
+from pragmatic_ddd.application.periodic import Job, PeriodicRunner
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd_app.handlers import HandlerContext
 from pragmatic_ddd_app.retention import COPY
@@ -31,7 +32,7 @@ from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
 
 _logger = logging.getLogger(__name__)
 
-_SHUTDOWN_SECONDS = 5.0
+_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=5)
 _NO_GROUP = "(none)"  # recorded for a service that has a namespace, but no broker
 
 Transaction = Callable[[Callable[[sa.Connection], None]], object]
@@ -141,15 +142,17 @@ def inbox_uses(
     if group is None and context.namespace is None:
         return []
     uses: dict[tuple[sa.Table, int], InboxUse] = {}
-    for one in subscriptions:
-        name, inbox = one.name, one.inbox
-        if isinstance(one.handler, OnceSubscriber):
-            name, inbox = one.handler.subscriber, one.handler.inbox
+    for subscription in subscriptions:
+        name = subscription.name
+        inbox = subscription.inbox
+        if isinstance(subscription.handler, OnceSubscriber):
+            name = subscription.handler.subscriber
+            inbox = subscription.handler.inbox
         for table, begin in _tables_of(inbox, context):
             records = GroupRecords(table, group or _NO_GROUP)
             new = InboxUse(records, context.namespace, context.existing_rows, begin)
             events = uses.setdefault((table, id(begin)), new).event_types.setdefault(name, set())
-            events.update(event.event_type for event in one.event_types)
+            events.update(event.event_type for event in subscription.event_types)
     return list(uses.values())
 
 
@@ -182,49 +185,56 @@ class InboxGroupMonitor:
     store: SqlAlchemyOutboxStore
     limited_store: SqlAlchemyOutboxStore
     _logged: set[Problem] = attrs.field(factory=set, init=False)
-    _failing: set[InboxUse] = attrs.field(factory=set, init=False)
-    _stop: WakeUp = attrs.field(factory=WakeUp, init=False)
-    _thread: JoinableThread | None = attrs.field(default=None, init=False)
+    _jobs: dict[InboxUse, Job] = attrs.field(init=False)
+    _runner: PeriodicRunner = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._jobs = {
+            use: Job(
+                functools.partial(self._refresh, use),
+                functools.partial(self._report_error, use),
+                first_delay=REFRESH_INTERVAL,
+            )
+            for use in self.uses
+        }
+        # After the last refresh, all rows that this process has written are older than its record.
+        jobs = list(self._jobs.values())
+        self._runner = PeriodicRunner("inbox-groups", jobs, on_stop=self._refresh_all)
 
     def __enter__(self) -> Self:
         """Copy history into a new namespace. If that fails, the consumers must not start."""
         for use in self.uses:
             if use.namespace is not None:
                 use.run(use.copy_history, self.store.update_inbox)
-        self._refresh()
+        self._refresh_all()
         if self.uses:
-            self._thread = JoinableThread("inbox-groups", self._run)
-            self._thread.start()
+            self._runner.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stop.notify()
-        if self._thread is not None:
-            self._thread.join(_SHUTDOWN_SECONDS)
+        self._runner.shutdown(_SHUTDOWN_TIMEOUT)
 
-    def _run(self) -> None:
-        while not self._stop.sleep(REFRESH_INTERVAL.total_seconds()):
-            self._refresh()
-        self._refresh()  # all rows that this process has written are older
+    def _refresh_all(self) -> None:
+        for job in self._jobs.values():
+            job.schedule(dt.timedelta())
+            job.run_if_due()
 
-    def _refresh(self) -> None:
-        for use in self.uses:
-            try:
-                use.run(functools.partial(self._check, use), self.limited_store.update_inbox)
-            except Exception as error:  # a custom session factory may raise anything
-                if use not in self._failing:
-                    _logger.warning(
-                        "cannot check whether another consumer group uses the same inbox names: %s",
-                        error,
-                        exc_info=not isinstance(error, PragmaticError),
-                    )
-                self._failing.add(use)
-            else:
-                self._failing.discard(use)
+    def _refresh(self, use: InboxUse) -> dt.timedelta:
+        use.run(functools.partial(self._check, use), self.limited_store.update_inbox)
+        return REFRESH_INTERVAL
+
+    def _report_error(self, use: InboxUse, error: BaseException) -> dt.timedelta:
+        if self._jobs[use].errors == 1:
+            _logger.warning(
+                "cannot check whether another consumer group uses the same inbox names: %s",
+                error,
+                exc_info=None if isinstance(error, PragmaticError) else error,
+            )
+        return REFRESH_INTERVAL
 
     def _check(self, use: InboxUse, connection: sa.Connection) -> None:
-        for one in use.problems(connection):
-            if one not in self._logged:
-                self._logged.add(one)
-                _logger.warning("%s: %s", one.problem, one.fix)
+        for problem in use.problems(connection):
+            if problem not in self._logged:
+                self._logged.add(problem)
+                _logger.warning("%s: %s", problem.problem, problem.fix)
         use.refresh(connection)

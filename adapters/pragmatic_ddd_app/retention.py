@@ -2,7 +2,6 @@
 
 import datetime as dt
 import logging
-import time
 from typing import Self
 
 import attrs
@@ -12,18 +11,17 @@ from attrs import validators
 from pragmatic_ddd.application.arguments import check_type, of_type, one_of
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.inbox.namespaces import check_namespace
-from pragmatic_ddd.application.threads import JoinableThread, WakeUp
+from pragmatic_ddd.application.periodic import PURGE_INTERVAL, Job, PeriodicRunner, Purge
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IConfigurationSource
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
 
 _logger = logging.getLogger(__name__)
 
-COPY, IGNORE = "copy", "ignore"
+COPY = "copy"
+IGNORE = "ignore"
 
-_BATCH_SIZE = 1000
-_INTERVAL_SECONDS = 60.0
-_SHUTDOWN_SECONDS = 10.0
+_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=10)
 
 
 def archive_for(metadata: sa.MetaData, *, is_wanted: bool, has_store: bool) -> sa.Table | None:
@@ -61,7 +59,7 @@ class InboxConfig:
         ),
     )
     namespace: str | None = attrs.field(
-        default=None, validator=validators.optional(lambda _, __, it: check_namespace(it))
+        default=None, validator=validators.optional(lambda _, __, value: check_namespace(value))
     )
     existing_rows: str | None = attrs.field(
         default=None, validator=validators.optional(one_of((COPY, IGNORE)))
@@ -81,38 +79,30 @@ class InboxPurge:
     table: sa.Table
     retention: dt.timedelta
     namespace: str | None = None
-    _stop: WakeUp = attrs.field(factory=WakeUp, init=False)
-    _thread: JoinableThread | None = attrs.field(default=None, init=False)
+    purge: Purge = attrs.field(init=False)
+    _runner: PeriodicRunner = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.purge = Purge(self._delete_batch)
+        self._runner = PeriodicRunner("inbox-purge", [Job(self.purge.step, self._report_error)])
 
     def start(self) -> None:
         """Purge now, and then once a minute."""
-        self._thread = JoinableThread("inbox-purge", self._run)
-        self._thread.start()
+        self._runner.start()
 
     def shutdown(self) -> None:
         """Stop after the current batch. Idempotent."""
-        self._stop.notify()
-        if self._thread is not None:
-            self._thread.join(_SHUTDOWN_SECONDS)
+        self._runner.shutdown(_SHUTDOWN_TIMEOUT)
 
-    def _run(self) -> None:
-        while not self._stop.sleep(self._purge_one_batch()):
-            pass
+    def _delete_batch(self, size: int) -> int:
+        return self.store.purge_inbox(
+            self.table, older_than=self.retention, batch_size=size, namespace=self.namespace
+        )
 
-    def _purge_one_batch(self) -> float:
-        """Return the seconds until the next batch."""
-        started = time.monotonic()
-        try:
-            deleted = self.store.purge_inbox(
-                self.table,
-                older_than=self.retention,
-                batch_size=_BATCH_SIZE,
-                namespace=self.namespace,
-            )
-        except Exception as error:  # the thread's outermost frame
-            is_known = isinstance(error, PragmaticError)
-            _logger.warning(
-                "purging the inbox failed and will be retried: %s", error, exc_info=not is_known
-            )
-            return _INTERVAL_SECONDS
-        return time.monotonic() - started if deleted >= _BATCH_SIZE else _INTERVAL_SECONDS
+    def _report_error(self, error: BaseException) -> dt.timedelta:
+        _logger.warning(
+            "purging the inbox failed and will be retried: %s",
+            error,
+            exc_info=None if isinstance(error, PragmaticError) else error,
+        )
+        return PURGE_INTERVAL

@@ -12,25 +12,27 @@ from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.metrics import report_timer_backlogs, report_timer_fired
-from pragmatic_ddd.application.threads import JoinableThread, WakeUp
+from pragmatic_ddd.application.periodic import (
+    Job,
+    PeriodicRunner,
+    Purge,
+    Reminder,
+    delay_after_measuring,
+)
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import IEventMetrics
-from pragmatic_ddd.ports.timers import TimerBacklog, TimerKind
+from pragmatic_ddd.ports.timers import SagaBacklog, TimerBacklog, TimerKind
 from pragmatic_ddd_sqlalchemy.durable.firing import TimerFiring
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.operations.timer_checks import OVERDUE_AFTER
 
 _logger = logging.getLogger(__name__)
 
-_CATCH_UP_SECONDS = 60.0
-_LOCKED_SECONDS = 0.1
-_RETRY_SECONDS = 1.0
-_MEASURE_SECONDS = 10.0
-_MEASURE_REST = 20  # times the duration of the queries, which grows with the backlog
-_REMINDER_SECONDS = 60.0
-_PURGE_SECONDS = 60.0
-_PURGE_BATCH_SIZE = 1000
-_SHUTDOWN_SECONDS = 5.0
+_CATCH_UP_PERIOD = dt.timedelta(minutes=1)
+_LOCKED_DELAY = dt.timedelta(milliseconds=100)
+_FIRING_RETRY_DELAY = dt.timedelta(seconds=1)
+_MAINTENANCE_RETRY_DELAY = dt.timedelta(seconds=10)
+_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=5)
 
 
 class TimerLoop:
@@ -38,6 +40,7 @@ class TimerLoop:
 
     Attributes:
         activity: Changes before timers are fired.
+        purge: The purge of old saga instances.
     """
 
     def __init__(
@@ -58,31 +61,35 @@ class TimerLoop:
         self._backlog = TimerBacklog()
         self._failing_since: float | None = None
         self._created_at = time.monotonic()
-        self._log_at: dict[str, float] = {}
-        self._is_stopping = False
-        self._wake_up = WakeUp()
-        self._thread = JoinableThread("durable-timers", self._run)
+        self._failure_reminder = Reminder()
+        self._overdue_reminder = Reminder()
+        self.purge = Purge(self._delete_old_sagas)
+        self._firing_job = Job(self._fire, self._report_firing_error)
+        jobs = [
+            self._firing_job,
+            Job(self._measure, self._report_error),
+            Job(self.purge.step, self._report_error),
+        ]
+        self._runner = PeriodicRunner("durable-timers", jobs)
 
     def start(self) -> None:
         """Start the thread."""
         self._timers.wake = self._expect
-        self._thread.start()
+        self._runner.start()
 
     def shutdown(self) -> None:
         """Stop the thread. Idempotent."""
-        self._is_stopping = True
-        self._wake_up.notify()
-        self._thread.join(_SHUTDOWN_SECONDS)
+        self._runner.shutdown(_SHUTDOWN_TIMEOUT)
 
     def is_idle(self) -> bool:
         """Return whether no timer that this process could fire is due."""
         if due := self._next_due(dt.timedelta()):
-            self._wake_up.notify()
+            self._runner.wake(self._firing_job)
         return not due
 
     def check_health(self) -> ComponentHealth:
         """Return the state. As for subscribers, only an outage is not ready."""
-        if not self._thread.is_alive():
+        if not self._runner.is_alive:
             return ComponentHealth.not_live("the timer thread has stopped; see the log")
         if (since := self._failing_since) is not None:
             seconds = time.monotonic() - since
@@ -92,48 +99,39 @@ class TimerLoop:
 
     def _expect(self, due_in: dt.timedelta) -> None:
         if due_in < self._config.poll_interval:
-            self._wake_up.notify()
+            self._runner.wake(self._firing_job)
 
-    def _run(self) -> None:
-        due = dict.fromkeys([self._fire, self._measure, self._purge], 0.0)
-        while not self._is_stopping:
-            step = min(due, key=due.__getitem__)
-            due[step] = self._try(step) + time.monotonic()
-            if self._wake_up.sleep(min(due.values()) - time.monotonic()):
-                due[self._fire] = min(due[self._fire], time.monotonic())
+    def _report_firing_error(self, error: BaseException) -> dt.timedelta:
+        self._failing_since = self._failing_since or time.monotonic()
+        self._report_error(error)
+        return _FIRING_RETRY_DELAY
 
-    def _try(self, step: Callable[[], float]) -> float:
-        """Run a step, and return the seconds until it is due again."""
-        try:
-            return step()
-        except BaseException as error:  # the thread's outermost frame
-            if step == self._fire:
-                self._failing_since = self._failing_since or time.monotonic()
-            if self._should_log("failure"):
-                _logger.warning(
-                    "firing or maintaining timers failed and will be retried: %s",
-                    error_line(error),
-                    exc_info=not isinstance(error, PragmaticError),
-                )
-            return _RETRY_SECONDS if step == self._fire else _MEASURE_SECONDS
+    def _report_error(self, error: BaseException) -> dt.timedelta:
+        if self._failure_reminder.take():
+            _logger.warning(
+                "firing or maintaining timers failed and will be retried: %s",
+                error_line(error),
+                exc_info=None if isinstance(error, PragmaticError) else error,
+            )
+        return _MAINTENANCE_RETRY_DELAY
 
     def _next_due(self, within: dt.timedelta) -> dict[TimerKind, dt.timedelta]:
         if not (self._firing.event_types or self._firing.sagas):
             return {}
         return self._transactions.read(lambda connection: self._firing.next_due(connection, within))
 
-    def _fire(self) -> float:
-        waits = [self._config.poll_interval.total_seconds()]
+    def _fire(self) -> dt.timedelta:
+        waits = [self._config.poll_interval]
         for kind, due_in in self._next_due(self._config.poll_interval).items():
             if due_in > dt.timedelta():
-                waits.append(due_in.total_seconds())
+                waits.append(due_in)
                 continue
             if kind in (TimerKind.TIMEOUT, TimerKind.EARLY) and self._is_catching_up():
-                waits.append(_RETRY_SECONDS / 2)
+                waits.append(_FIRING_RETRY_DELAY / 2)
                 continue
             self.activity = object()
             result = self._transactions.write(functools.partial(self._firing.fire, kind=kind))
-            waits.append(0.0 if result else _LOCKED_SECONDS)
+            waits.append(dt.timedelta() if result else _LOCKED_DELAY)
             if result.fired:
                 self._on_fired(kind)
             for timer in result.fired:
@@ -143,15 +141,13 @@ class TimerLoop:
 
     def _is_catching_up(self) -> bool:
         """Return whether a relay has events from before its start, which may have been in time."""
-        uptime = time.monotonic() - self._created_at
+        uptime = dt.timedelta(seconds=time.monotonic() - self._created_at)
         outbox = self._timers.store.table.c
-        if not self._firing.event_types or uptime > _CATCH_UP_SECONDS:
+        if not self._firing.event_types or uptime > _CATCH_UP_PERIOD:
             return False
 
         def find(connection: sa.Connection) -> bool:
-            is_older = outbox.created_at < self._timers.database_time(connection) - dt.timedelta(
-                0, uptime
-            )
+            is_older = outbox.created_at < self._timers.database_time(connection) - uptime
             # Literal values, which match the partial index.
             is_unsent = sa.text("status IN ('PENDING', 'PROCESSING')")
             query = sa.select(outbox.id).where(is_unsent, is_older).limit(1)
@@ -159,47 +155,38 @@ class TimerLoop:
 
         return self._transactions.read(find)
 
-    def _measure(self) -> float:
+    def _measure(self) -> dt.timedelta:
         started = time.monotonic()
-        timers = self._timers
-        names = self._firing.sagas
-        self._backlog, sagas = self._transactions.read(
-            lambda connection: (
-                timers.backlog(connection),
-                timers.sagas.backlogs(
-                    connection, timers.outbox, names, timers.database_time(connection)
-                )
-                if names
-                else [],
-            )
-        )
-        report_timer_backlogs(self._metrics, timers.outbox, self._backlog, sagas)
-        if self._backlog.oldest_overdue_age >= OVERDUE_AFTER and self._should_log("overdue"):
+        self._backlog, sagas = self._transactions.read(self._read_backlogs)
+        report_timer_backlogs(self._metrics, self._timers.outbox, self._backlog, sagas)
+        if self._backlog.oldest_overdue_age >= OVERDUE_AFTER and self._overdue_reminder.take():
             _logger.warning(
                 "%d timer(s) are overdue by up to %.0f s. A timer waits for a process that knows "
                 "its event, saga or recurring event: run pragmatic-ddd doctor",
                 self._backlog.overdue,
                 self._backlog.oldest_overdue_age.total_seconds(),
             )
-        return max(_MEASURE_SECONDS, (time.monotonic() - started) * _MEASURE_REST)
+        return delay_after_measuring(started)
 
-    def _purge(self) -> float:
-        started = time.monotonic()
+    def _read_backlogs(self, connection: sa.Connection) -> tuple[TimerBacklog, list[SagaBacklog]]:
         timers = self._timers
-        names = self._firing.sagas
-        deleted = len(names) and self._transactions.write(
+        backlog = timers.backlog(connection)
+        if not self._firing.sagas:
+            return backlog, []
+        now = timers.database_time(connection)
+        return backlog, timers.sagas.backlogs(connection, timers.outbox, self._firing.sagas, now)
+
+    def _delete_old_sagas(self, limit: int) -> int:
+        if not self._firing.sagas:
+            return 0
+        timers = self._timers
+        return self._transactions.write(
             lambda connection: timers.sagas.purge(
                 connection,
                 timers.outbox,
-                names,
+                self._firing.sagas,
                 timers=timers.tables.timers,
                 before=timers.database_time(connection) - self._config.saga_retention,
-                limit=_PURGE_BATCH_SIZE,
+                limit=limit,
             )
         )
-        return time.monotonic() - started if deleted >= _PURGE_BATCH_SIZE else _PURGE_SECONDS
-
-    def _should_log(self, subject: str) -> bool:
-        if is_due := time.monotonic() >= self._log_at.get(subject, 0.0):
-            self._log_at[subject] = time.monotonic() + _REMINDER_SECONDS
-        return is_due

@@ -2,7 +2,6 @@
 
 import datetime as dt
 import logging
-import threading
 import time
 from contextvars import Context
 from typing import Any
@@ -14,13 +13,12 @@ from pragmatic_ddd.application.events.dispatch import current_call
 from pragmatic_ddd.application.events.retries import Redeliveries, error_line
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.metrics import report_stall
-from pragmatic_ddd.application.threads import join_all, start_thread
+from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
 from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd.ports.metrics import IEventMetrics, StallReason
 
-_MAX_INTERVAL_SECONDS = 1.0
-_MIN_INTERVAL_SECONDS = 0.01
-_REMINDER_SECONDS = 60.0
+_MAX_INTERVAL = dt.timedelta(seconds=1)
+_MIN_INTERVAL = dt.timedelta(milliseconds=10)
 # A message whose retry is this overdue has moved to another consumer, or waits for a busy thread.
 _OVERDUE_SECONDS = 5.0
 
@@ -46,24 +44,30 @@ class ConsumerMonitor:
     running: dict[InboundMessage[Any], tuple[float, Context]] = attrs.field(
         factory=dict, init=False
     )
-    _outage_logged_at: float | None = attrs.field(default=None, init=False)
-    _stopped: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
-    _threads: list[threading.Thread] = attrs.field(factory=list, init=False, repr=False)
+    _has_reported_outage: bool = attrs.field(default=False, init=False)
+    _outage_reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
+    _checked_at: float = attrs.field(default=0.0, init=False)
+    _runner: PeriodicRunner = attrs.field(init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        job = Job(self._check, self._report_error, first_delay=self._interval)
+        self._runner = PeriodicRunner(f"monitor of consumer group {self.group}", [job])
 
     def start(self) -> None:
         """Start the thread that logs slow handlers and records metrics."""
-        self._threads.append(start_thread(f"monitor of consumer group {self.group}", self._run))
+        for reason in StallReason:  # start at zero, so that a rate shows the first stall
+            report_stall(self.metrics, self.group, reason, 0.0)
+        self._checked_at = time.monotonic()
+        self._runner.start()
 
     def stop(self) -> None:
         """Stop the thread. Idempotent."""
-        self._stopped.set()
-        join_all(dt.timedelta(seconds=_MAX_INTERVAL_SECONDS), self._threads)
+        self._runner.shutdown(_MAX_INTERVAL)
 
     def report_outage(self, message: InboundMessage[Any], error: BaseException) -> None:
         """Log that a message waits for the inbox's database, at most once a minute."""
-        now, logged_at = time.monotonic(), self._outage_logged_at
-        if logged_at is None or now - logged_at >= _REMINDER_SECONDS:
-            self._outage_logged_at = now
+        if self._outage_reminder.take():
+            self._has_reported_outage = True
             self.logger.warning(
                 "%s waits for the inbox's database, which uses no attempts; the last error: %s",
                 message.description,
@@ -80,7 +84,8 @@ class ConsumerMonitor:
 
     def _stalls(self) -> dict[StallReason, list[float]]:
         """Return, for each reason, how long each affected message has been held up."""
-        now, running = time.monotonic(), self.running.copy()
+        now = time.monotonic()
+        running = self.running.copy()
         ages = (now - started_at for started_at, _ in running.values())
         stalls: dict[StallReason, list[float]] = {reason: [] for reason in StallReason}
         stalls[StallReason.SLOW_HANDLER] += (
@@ -93,21 +98,28 @@ class ConsumerMonitor:
                 stalls[reason].append(now - failure.since)
         return stalls
 
-    def _run(self) -> None:
-        quarter = self.slow_after.total_seconds() / 4
-        interval = max(_MIN_INTERVAL_SECONDS, min(quarter, _MAX_INTERVAL_SECONDS))
-        for reason in StallReason:  # start at zero, so that a rate shows the first stall
-            report_stall(self.metrics, self.group, reason, 0.0)
-        last = time.monotonic()
-        while not self._stopped.wait(interval):
-            now, stalls = time.monotonic(), self._stalls()
-            for reason in filter(stalls.get, StallReason):
-                report_stall(self.metrics, self.group, reason, now - last)
-            self._log_slow_handlers(last, now)
-            last = now
-            if self._outage_logged_at is not None and not stalls[StallReason.DATABASE]:
-                self._outage_logged_at = None
-                self.logger.info("group %s no longer waits for the inbox's database", self.group)
+    @property
+    def _interval(self) -> dt.timedelta:
+        return max(_MIN_INTERVAL, min(self.slow_after / 4, _MAX_INTERVAL))
+
+    def _check(self) -> dt.timedelta:
+        now = time.monotonic()
+        stalls = self._stalls()
+        for reason in filter(stalls.get, StallReason):
+            report_stall(self.metrics, self.group, reason, now - self._checked_at)
+        self._log_slow_handlers(self._checked_at, now)
+        self._checked_at = now
+        if self._has_reported_outage and not stalls[StallReason.DATABASE]:
+            self._has_reported_outage = False
+            self._outage_reminder.reset()
+            self.logger.info("group %s no longer waits for the inbox's database", self.group)
+        return self._interval
+
+    def _report_error(self, error: BaseException) -> dt.timedelta:
+        self.logger.error(
+            "monitoring group %s failed and will be retried", self.group, exc_info=error
+        )
+        return _MAX_INTERVAL
 
     def _log_slow_handlers(self, last: float, now: float) -> None:
         """Log each slow handler at the threshold, and whenever its time has doubled."""
@@ -134,7 +146,8 @@ def _describe_call(context: Context) -> str:
 
 
 def _describe(reason: StallReason, ages: list[float]) -> str:
-    count, longest = len(ages), f"{max(ages):.0f} s"
+    count = len(ages)
+    longest = f"{max(ages):.0f} s"
     if reason is StallReason.DATABASE:
         return f"waiting for the inbox's database for {longest}"
     if reason is StallReason.RETRY:

@@ -3,7 +3,7 @@
 import datetime as dt
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import attrs
@@ -12,7 +12,7 @@ from pragmatic_ddd.application.durable.processing import Item
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.metrics import report_stall, report_subscriber_backlogs
-from pragmatic_ddd.application.threads import JoinableThread, WakeUp
+from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Purge, delay_after_measuring
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.deliveries import IDeliveryStore, Registration, SubscriberBacklog
 from pragmatic_ddd.ports.metrics import IEventMetrics, StallReason
@@ -22,12 +22,8 @@ _logger = logging.getLogger(__name__)
 HEARTBEAT_INTERVAL: Final = dt.timedelta(seconds=10)
 UNSERVED_AFTER: Final = dt.timedelta(minutes=5)
 
-_TICK_SECONDS = 1.0
-_PURGE_SECONDS = 60.0
-_PURGE_BATCH_SIZE = 1000
-_BACKLOG_SECONDS = 10.0
-_BACKLOG_REST = 20  # times the duration of the query, which grows with the backlog
-_SHUTDOWN_SECONDS = 5.0
+_STALL_INTERVAL = dt.timedelta(seconds=1)
+_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=5)
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -55,20 +51,30 @@ class DeliveryMonitor:
     _unserved: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _slow: set[Item] = attrs.field(factory=set, init=False)
     _checked_at: float = attrs.field(factory=time.monotonic, init=False)
-    _stop: WakeUp = attrs.field(factory=WakeUp, init=False)
-    _thread: JoinableThread | None = attrs.field(default=None, init=False)
+    _runner: PeriodicRunner = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        jobs = [
+            Job(self._report_stalls, self._report_error),
+            Job(self._measure, self._report_error),
+            Job(self.purge.step, self._report_error),
+            Job(self._heartbeat, self._report_error, first_delay=HEARTBEAT_INTERVAL),
+        ]
+        self._runner = PeriodicRunner("durable-monitor", jobs)
+
+    @property
+    def purge(self) -> Purge:
+        """The purge of the deliveries that have finished before the retention."""
+        return Purge(lambda size: self.store.purge(older_than=self.retention, batch_size=size))
 
     def start(self) -> None:
         """Report subscriptions that have left the code, and start the thread."""
-        self._heartbeat()
-        self._thread = JoinableThread("durable-monitor", self._run)
-        self._thread.start()
+        self._heartbeat(is_first=True)
+        self._runner.start()
 
     def shutdown(self) -> None:
         """Stop the thread. Idempotent."""
-        self._stop.notify()
-        if self._thread is not None:
-            self._thread.join(_SHUTDOWN_SECONDS)
+        self._runner.shutdown(_SHUTDOWN_TIMEOUT)
 
     def check_health(self) -> ComponentHealth:
         """Return the state. One bad event must not stop traffic, so only an outage is not ready."""
@@ -86,35 +92,20 @@ class DeliveryMonitor:
         details = [f"{count} {what}" for what, count in counts.items() if count]
         return ComponentHealth.ready("; ".join(["running", *details]))
 
-    def _run(self) -> None:
-        due = dict.fromkeys([self._report_stalls, self._measure, self._purge], 0.0)
-        due[self._heartbeat] = time.monotonic() + HEARTBEAT_INTERVAL.total_seconds()
-        while not self._stop.sleep(min(due.values()) - time.monotonic()):
-            step = min(due, key=due.__getitem__)
-            due[step] = self._try(step) + time.monotonic()
+    def _report_error(self, error: BaseException) -> dt.timedelta:
+        _logger.log(
+            logging.DEBUG if self.scheduler.failing_since else logging.WARNING,
+            "the maintenance of durable subscribers failed and will be retried: %s",
+            error,
+            exc_info=None if isinstance(error, PragmaticError) else error,
+        )
+        return HEARTBEAT_INTERVAL
 
-    def _try(self, step: Callable[[], float]) -> float:
-        """Run a step, and return the seconds until it is due again."""
-        try:
-            return step()
-        except Exception as error:  # the thread's outermost frame
-            _logger.log(
-                logging.DEBUG if self.scheduler.failing_since else logging.WARNING,
-                "the maintenance of durable subscribers failed and will be retried: %s",
-                error,
-                exc_info=not isinstance(error, PragmaticError),
-            )
-            return HEARTBEAT_INTERVAL.total_seconds()
-
-    def _heartbeat(self) -> float:
+    def _heartbeat(self, *, is_first: bool = False) -> dt.timedelta:
         others = self.store.heartbeat(self.registrations)
         # At the start, a subscriber that has lost an event type is reported at once, because those
         # events will block its other ones.
-        own = (
-            {registration.subscriber for registration in self.registrations}
-            if self._thread is None
-            else ()
-        )
+        own = {registration.subscriber for registration in self.registrations} if is_first else ()
         unserved = {key for key, age in others.items() if age >= UNSERVED_AFTER or key[0] in own}
         for name, event_type in sorted(unserved - self._unserved):
             _logger.warning(
@@ -129,20 +120,15 @@ class DeliveryMonitor:
                 event_type,
             )
         self._unserved = unserved
-        return HEARTBEAT_INTERVAL.total_seconds()
+        return HEARTBEAT_INTERVAL
 
-    def _measure(self) -> float:
+    def _measure(self) -> dt.timedelta:
         started = time.monotonic()
         self._backlogs = self.store.backlogs()
         report_subscriber_backlogs(self.metrics, self.group, self._backlogs)
-        return max(_BACKLOG_SECONDS, (time.monotonic() - started) * _BACKLOG_REST)
+        return delay_after_measuring(started)
 
-    def _purge(self) -> float:
-        started = time.monotonic()
-        deleted = self.store.purge(older_than=self.retention, batch_size=_PURGE_BATCH_SIZE)
-        return time.monotonic() - started if deleted >= _PURGE_BATCH_SIZE else _PURGE_SECONDS
-
-    def _report_stalls(self) -> float:
+    def _report_stalls(self) -> dt.timedelta:
         now = time.monotonic()
         slow = self._slow_handlers()
         for item in slow - self._slow:
@@ -161,7 +147,7 @@ class DeliveryMonitor:
             report_stall(self.metrics, self.group, reason, now - self._checked_at if stall else 0.0)
         self._checked_at = now
         self._slow = slow
-        return _TICK_SECONDS
+        return _STALL_INTERVAL
 
     def _slow_handlers(self) -> set[Item]:
         threshold = time.monotonic() - self.slow_after.total_seconds()

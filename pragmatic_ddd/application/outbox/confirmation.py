@@ -2,9 +2,6 @@
 
 import datetime as dt
 import logging
-import math
-import threading
-import time
 from collections.abc import Callable
 from typing import Self
 
@@ -15,16 +12,15 @@ from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
-from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.metrics import IEventMetrics
 
 _logger = logging.getLogger(__name__)
 
 _MAX_BACKOFF = dt.timedelta(seconds=5)
-_LOG_EVERY_SECONDS = 60.0
-_SHUTDOWN_SECONDS = 10.0
+_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=10)
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -53,37 +49,35 @@ class ConfirmationLoop:
     close: Callable[[], object] | None = attrs.field(
         default=None, validator=validators.optional(is_callable())
     )
-    _stop: WakeUp = attrs.field(init=False, repr=False)
-    _thread: threading.Thread | None = attrs.field(init=False, repr=False)
+    _job: Job = attrs.field(init=False, repr=False)
+    _runner: PeriodicRunner = attrs.field(init=False, repr=False)
     _problem: str | None = attrs.field(init=False, repr=False)
-    _errors: int = attrs.field(init=False, repr=False)
-    _logged_at: float = attrs.field(init=False, repr=False)
+    _reminder: Reminder = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         self._reset()
         reset_in_child(self._reset)
 
     def _reset(self) -> None:
-        self._stop, self._thread, self._problem = WakeUp(), None, "starting"
-        self._errors, self._logged_at = 0, -math.inf
+        self._job = Job(self._round, self._report)
+        self._runner = PeriodicRunner("outbox-confirmation", [self._job], on_stop=self.close)
+        self._problem = "starting"
+        self._reminder = Reminder()
 
     def start(self) -> None:
         """Run rounds until ``shutdown`` or interpreter exit. It does nothing while they run."""
-        if self._thread is None or not self._thread.is_alive():
+        if not self._runner.is_alive:
             self._reset()
-            self._thread = JoinableThread("outbox-confirmation", self._run)
-            self._thread.start()
+            self._runner.start()
             call_at_exit(self.shutdown)
 
     def shutdown(self) -> None:
         """Stop, and wait up to 10 seconds for the current round. Idempotent."""
-        self._stop.notify()
-        if self._thread is not None:
-            self._thread.join(_SHUTDOWN_SECONDS)
+        self._runner.shutdown(_SHUTDOWN_TIMEOUT)
 
     def check_health(self) -> ComponentHealth:
         """Return its state, without blocking. While rounds fail, it is live but not ready."""
-        if self._thread is None or not self._thread.is_alive():
+        if not self._runner.is_alive:
             return ComponentHealth.not_live("not running")
         problem = self._problem
         return ComponentHealth.not_ready(problem) if problem else ComponentHealth.ready()
@@ -95,29 +89,16 @@ class ConfirmationLoop:
     def __exit__(self, *_: object) -> None:
         self.shutdown()
 
-    def _run(self) -> None:
-        while not self._stop.sleep(self._round().total_seconds()):
-            pass
-        if self.close is not None:
-            self.close()
-
     def _round(self) -> dt.timedelta:
-        """Return the delay until the next round."""
-        try:
-            self.confirm()
-        except Exception as error:  # noqa: BLE001  # the thread's outermost frame
-            self._report(error)
-            backoff = Backoff(base=self.interval, cap=_MAX_BACKOFF)
-            return max(self.interval, backoff.delay(self._errors))
-        if self._errors:
-            _logger.info("confirmation has recovered after %d failed rounds", self._errors)
-        self._problem, self._errors, self._logged_at = None, 0, -math.inf
+        self.confirm()
+        if self._job.errors:
+            _logger.info("confirmation has recovered after %d failed rounds", self._job.errors)
+        self._problem = None
+        self._reminder.reset()
         return self.interval
 
-    def _report(self, error: Exception) -> None:
-        self._errors += 1
-        if time.monotonic() - self._logged_at >= _LOG_EVERY_SECONDS:
-            self._logged_at = time.monotonic()
+    def _report(self, error: BaseException) -> dt.timedelta:
+        if self._reminder.take():
             _logger.error(
                 "cannot confirm that the connector has sent the outbox's events; will retry: %s",
                 error,
@@ -129,3 +110,5 @@ class ConfirmationLoop:
             _logger.exception("failed to record metrics")
         # Not the error's text, which can contain a URL.
         self._problem = f"the last round failed with {type(error).__name__}"
+        backoff = Backoff(base=self.interval, cap=_MAX_BACKOFF)
+        return max(self.interval, backoff.delay(self._job.errors))

@@ -1,6 +1,7 @@
 """Relay maintenance: rescheduling blocked rows, purging old rows and measuring the backlog."""
 
 import datetime as dt
+import functools
 import logging
 import time
 from collections.abc import Callable
@@ -9,6 +10,7 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.periodic import Job
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.outbox import IOutboxStore
@@ -61,16 +63,26 @@ class OutboxMaintenance:
     monotonic: Callable[[], float] = time.monotonic
     _full_rounds: int = attrs.field(default=0, init=False)
     _has_more_to_reschedule: bool = attrs.field(default=False, init=False)
-    _next: dict[str, float] = attrs.field(factory=dict, init=False)
-    _errors: dict[str, int] = attrs.field(factory=dict, init=False)
+    _jobs: dict[str, Job] = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        work: dict[str, Callable[[], dt.timedelta]] = {
+            _RESCHEDULING: self._reschedule,
+            _PURGE: self._purge,
+            _MEASURING: self._measure,
+        }
+        self._jobs = {
+            name: Job(work[name], functools.partial(self._report, name), monotonic=self.monotonic)
+            for name in work
+        }
 
     def step(self, *, round_was_full: bool, claimed: int = 0) -> None:
         """Run the jobs that are due after a round that claimed ``claimed`` rows. Never raises."""
         self._full_rounds = self._full_rounds + 1 if round_was_full else 0
         if self._full_rounds % _RESCHEDULE_EVERY_FULL_ROUNDS == 0 or self._has_more_to_reschedule:
-            self._run_if_due(_RESCHEDULING, self._reschedule)
-        self._run_if_due(_PURGE, lambda: self._purge(claimed * _PURGED_PER_CLAIMED))
-        self._run_if_due(_MEASURING, self._measure)
+            self._jobs[_RESCHEDULING].run_if_due()
+        self._jobs[_PURGE].run_if_due(lambda: self._purge(claimed * _PURGED_PER_CLAIMED))
+        self._jobs[_MEASURING].run_if_due()
 
     def catch_up(self, *, stopped: Callable[[], bool]) -> None:
         """Run the jobs that are due, and purge until no row is past retention. Never raises."""
@@ -80,32 +92,19 @@ class OutboxMaintenance:
                 pass
             return self.purge_every
 
-        self._run_if_due(_PURGE, purge_all)
+        self._jobs[_PURGE].run_if_due(purge_all)
         self.step(round_was_full=False)
 
     def due_in(self) -> dt.timedelta:
         """Return the time until the purge or the measurement is due."""
-        due = min(self._next.get(job, 0.0) for job in (_PURGE, _MEASURING))
+        due = min(self._jobs[name].due_at for name in (_PURGE, _MEASURING))
         return dt.timedelta(seconds=max(0.0, due - self.monotonic()))
-
-    def _run_if_due(self, job: str, work: Callable[[], dt.timedelta]) -> None:
-        """Run a job if it is due. ``work`` returns the delay until its next run."""
-        if self.monotonic() < self._next.get(job, 0.0):
-            return
-        try:
-            delay = work()
-            self._errors.pop(job, None)
-        except Exception as error:  # noqa: BLE001  # maintenance must not stop the relay
-            errors = self._errors[job] = self._errors.get(job, 0) + 1
-            delay = _ERROR_BACKOFF.delay(errors)
-            self._report(job, error, errors)
-        self._next[job] = self.monotonic() + delay.total_seconds()
 
     def _reschedule(self) -> dt.timedelta:
         self._has_more_to_reschedule = self.store.tidy() >= _MANY_ROWS
         return _ZERO if self._has_more_to_reschedule else _MIN_RESCHEDULE_INTERVAL
 
-    def _purge(self, wanted: int) -> dt.timedelta:
+    def _purge(self, wanted: int = 0) -> dt.timedelta:
         started = self.monotonic()
         while self._purge_one_batch():
             wanted -= self.purge_batch
@@ -125,7 +124,8 @@ class OutboxMaintenance:
         self.metrics.backlog(self.store.backlog())
         return self.measure_every
 
-    def _report(self, job: str, error: Exception, errors: int) -> None:
+    def _report(self, job: str, error: BaseException) -> dt.timedelta:
+        errors = self._jobs[job].errors
         known = isinstance(error, PragmaticError)
         if known and errors > 1:
             _logger.debug("%s failed %d times in a row: %s", job, errors, error)
@@ -135,3 +135,4 @@ class OutboxMaintenance:
             self.metrics.relay_failed()
         except Exception:  # must not stop the thread
             _logger.exception("failed to record metrics")
+        return _ERROR_BACKOFF.delay(errors)
