@@ -10,14 +10,18 @@ import functools
 import secrets
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from types import SimpleNamespace
-from unittest import mock
 
 import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
-from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE, MAX_DELAY, RetryLater
+from pragmatic_ddd.application.durable.config import (
+    MAX_BATCH_SIZE,
+    MAX_DELAY,
+    Retry,
+    RetryLater,
+    backoff_of,
+)
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor, Item
 from pragmatic_ddd.application.durable.subscribers import (
     DurableHandler,
@@ -27,7 +31,7 @@ from pragmatic_ddd.application.durable.subscribers import (
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.events import SubscriberRegistry
 from pragmatic_ddd.application.events.handler_errors import as_failure
-from pragmatic_ddd.application.outbox import backoff
+from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -44,7 +48,7 @@ from pragmatic_ddd_pytest.timers import ManualTimers
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
+from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberSql
 from pragmatic_ddd_sqlalchemy.rows import utc
@@ -78,6 +82,7 @@ class DurableDeliveries:
 
     Attributes:
         failures: All failed attempts in order, except the dead letters that were replayed.
+        now: The test's time.
     """
 
     def __init__(self, wiring: Wiring, setup: DurableSetup, rows: RecordedRows) -> None:
@@ -88,9 +93,11 @@ class DurableDeliveries:
         self._group = f"pytest-{secrets.token_hex(8)}"
         tables = setup.tables
         self._transactions = Transactions(rows, tables.subscriptions)
-        self._store = SqlAlchemyDeliveryStore(self._transactions, tables, self._group, MAX_DELAY)
-        self._clock = _ManualClock(tables.subscriptions, self._group)
-        self._store._subscriptions = self._clock  # noqa: SLF001
+        self.now = dt.datetime.now(dt.UTC)
+        self._store = SqlAlchemyDeliveryStore(
+            self._transactions, tables, self._group, MAX_DELAY, clock=self._clock
+        )
+        self._subscriptions = SubscriptionRows(tables.subscriptions, self._group, self._clock)
         self._timers = ManualTimers(setup, rows, lambda: self.now)
         self._decode = wiring.outbox.encoding.decode
         self._is_registered = False
@@ -99,6 +106,7 @@ class DurableDeliveries:
             serializer=wiring.messaging.serializer,
             metrics=wiring.messaging.metrics,
             on_failure=self._record,
+            delay=_longest_delay,
         )
         self._subscribers: Sequence[DurableSubscriber] = ()
         self._registrations: Sequence[Registration] = ()
@@ -106,11 +114,6 @@ class DurableDeliveries:
         self._errors: list[Exception] = []
         self._batch_errors: list[Exception] = []
         self._postponed: set[str] = set()  # subscribers with an uncounted failure in this step
-
-    @property
-    def now(self) -> dt.datetime:
-        """The test's time."""
-        return self._clock.now
 
     def scheduled(self) -> list[DomainEvent]:
         """Return the events of the waiting timers."""
@@ -142,9 +145,7 @@ class DurableDeliveries:
 
     def run(self) -> None:
         """Handle all deliveries that are due."""
-        # Always the longest backoff, so that the number of attempts in a period is fixed.
-        without_jitter = mock.patch.object(backoff, "random", SimpleNamespace(uniform=max))
-        with without_jitter, handler_commits_rejected():
+        with handler_commits_rejected():
             while self._is_registered and sum(map(self._run_claim, self._subscribers)):
                 pass
 
@@ -172,16 +173,16 @@ class DurableDeliveries:
 
     def steps(self, duration: dt.timedelta) -> Iterator[None]:
         """Move the clock forward, and yield whenever something becomes due."""
-        end = self._clock.now + duration
+        end = self.now + duration
         uncounted: Counter[str] = Counter()
         self._timers.register_recurring()
         for _ in range(_MAX_STEPS):
             due = self._transactions.read(self._next_due) if self._is_registered else None
             due = min(filter(None, [due, self._timers.next_due()]), default=None)
             if due is None or due > end:
-                self._clock.now = end
+                self.now = end
                 return
-            self._clock.now = due
+            self.now = due
             self._postponed.clear()
             yield
             uncounted.update(self._postponed)
@@ -206,8 +207,7 @@ class DurableDeliveries:
         query = sql.select(
             [DeliveryStatus.FAILED], *sql.tables.deliveries.c[column_names(DeliveryReference)]
         )
-        changes = DeliveryChanges(self._transactions, sql)
-        changes._subscriptions = self._clock  # noqa: SLF001
+        changes = DeliveryChanges(self._transactions, sql, self._clock)
         count = changes.replay(
             self._transactions.read(
                 lambda connection: as_rows(DeliveryReference, connection.execute(query))
@@ -233,6 +233,9 @@ class DurableDeliveries:
                     for table in tables.of_subscribers
                 ]
             )
+
+    def _clock(self, _database_time: dt.datetime) -> dt.datetime:
+        return self.now
 
     def _register(self) -> None:
         if self._subscribers:
@@ -297,7 +300,7 @@ class DurableDeliveries:
 
     def _next_due(self, connection: sa.Connection) -> dt.datetime | None:
         """Not ``Claim.next_in``, which includes the polling of a subscriber with dependencies."""
-        group = self._clock.read(connection)
+        group = self._subscriptions.read(connection)
         columns = self._setup.tables.deliveries.c
         query = sa.select(columns.due_at).where(
             columns.status.in_([DeliveryStatus.PENDING.value, DeliveryStatus.RETRYING.value]),
@@ -307,12 +310,10 @@ class DurableDeliveries:
         return min((moment for moment in times if moment and moment > group.now), default=None)
 
 
-class _ManualClock(SubscriptionRows):
-    """Replaces the database time, which the store reads together with the subscriptions."""
-
-    def __init__(self, table: sa.Table, group: str) -> None:
-        super().__init__(table, group)
-        self.now = dt.datetime.now(dt.UTC)
-
-    def read(self, connection: sa.Connection) -> Group:
-        return attrs.evolve(super().read(connection), now=self.now)
+def _longest_delay(policy: Retry | Backoff, failures: int) -> dt.timedelta:
+    """Omit the jitter, so that the number of attempts in a period is fixed."""
+    if isinstance(policy, Backoff):
+        return policy.longest_delay(failures)
+    if type(policy).delay is Retry.delay:
+        return backoff_of(policy).longest_delay(failures)
+    return policy.delay(failures)  # a subclass has its own backoff

@@ -4,7 +4,6 @@ import contextlib
 import datetime as dt
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from unittest import mock
 
 import sqlalchemy as sa
 
@@ -31,7 +30,6 @@ class ManualTimers:
         self._transactions = Transactions(rows, self._table)
         self._now = now
         self._started_at = now()
-        self._real_apply = setup.timers.apply
         self._is_used = False
         self._shifted: dict[dt.datetime, dt.datetime] = {}  # so that equal times stay equal
 
@@ -39,7 +37,7 @@ class ManualTimers:
     def scoped_to(self, outbox: str) -> Iterator[None]:
         """Store the rows under an outbox name that no process serves, and then delete them."""
         timers = self._setup.timers
-        with mock.patch.multiple(timers, outbox=outbox, clock=self._clock, apply=self._apply):
+        with timers.scoped(outbox=outbox, clock=self._clock, on_applied=self._shift):
             yield
         if self._is_used:
             tables = self._table, timers.tables.sagas
@@ -95,9 +93,7 @@ class ManualTimers:
         self._is_used = True  # every write reads the clock first
         return self._now()
 
-    def _apply(
-        self, connection: sa.Connection, changes: Sequence[TimerChange]
-    ) -> dt.timedelta | None:
+    def _shift(self, connection: sa.Connection, changes: Sequence[TimerChange]) -> None:
         """Subtract the test's running time from an ``at`` that came from ``datetime.now()``.
 
         Otherwise ``advance(delay)`` would stop just short of ``datetime.now(UTC) + delay``. The
@@ -107,11 +103,9 @@ class ManualTimers:
         real = dt.datetime.now(dt.UTC)
         elapsed = max(real - (now if real >= now else self._started_at), dt.timedelta())
         exact = 0, dt.time.max.microsecond, now.microsecond, self._started_at.microsecond
-        due_in = self._real_apply(connection, changes)
         for change in changes:
             at = change.due
             if change.message and isinstance(at, dt.datetime) and at.microsecond not in exact:
                 update = sa.update(self._table).filter_by(message_id=change.message.message_id)
                 shifted = self._shifted.setdefault(at, utc(at) - elapsed)
                 connection.execute(update.values(fire_at=max(now, shifted)))
-        return due_in

@@ -25,6 +25,7 @@ from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows
 from pragmatic_ddd_sqlalchemy.durable.appending import Appender
 from pragmatic_ddd_sqlalchemy.durable.claims import Claimer
+from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
@@ -47,13 +48,19 @@ class SqlAlchemyDeliveryStore:
     """The deliveries of one consumer group. Thread-safe."""
 
     def __init__(
-        self, transactions: ITransactions, tables: DurableTables, group: str, lease: dt.timedelta
+        self,
+        transactions: ITransactions,
+        tables: DurableTables,
+        group: str,
+        lease: dt.timedelta,
+        *,
+        clock: Clock = database_clock,
     ) -> None:
         self._transactions = transactions
         self._tables = tables
         self._lease = lease
         self._outages = Outages()
-        self._subscriptions = SubscriptionRows(tables.subscriptions, group)
+        self._subscriptions = SubscriptionRows(tables.subscriptions, group, clock)
         self._queues = QueueRows(tables)
         self._appender = Appender(tables)
         self._claimer = Claimer(tables, self._subscriptions, self._queues, lease, self._outages)

@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, database_time
+from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.rows import SubscriptionRow
 from pragmatic_ddd_sqlalchemy.rows import utc
 
@@ -92,7 +93,8 @@ class Group:
 class SubscriptionRows:
     """Reads and changes the subscriptions of one group, in the caller's transaction."""
 
-    def __init__(self, table: sa.Table, group: str) -> None:
+    def __init__(self, table: sa.Table, group: str, clock: Clock = database_clock) -> None:
+        self._clock = clock
         self._table = table
         self._group = group
         self._read = TableSql.portable(table, _READ)
@@ -102,7 +104,7 @@ class SubscriptionRows:
         result = self._read.on(connection).execute(connection, {"group": self._group})
         rows = as_rows(SubscriptionRow, result)
         now = utc(rows[0]["clock"]) if rows else database_time(connection, self._table)
-        return Group(self._group, now, rows)
+        return Group(self._group, self._clock(now), rows)
 
     def register(
         self, connection: sa.Connection, group: Group, registrations: Sequence[Registration]

@@ -4,9 +4,10 @@ On MySQL, deleting a missing row locks a gap. Timers are therefore set before ot
 two transactions that lock the same gap and then insert into it would deadlock.
 """
 
+import contextlib
 import datetime as dt
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 import sqlalchemy as sa
 
@@ -17,6 +18,7 @@ from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, che
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, Values, as_rows, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow
 from pragmatic_ddd_sqlalchemy.durable.sagas import SagaRows
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
@@ -27,6 +29,8 @@ from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 
 _logger = logging.getLogger(__name__)
+
+OnApplied = Callable[[sa.Connection, Sequence[TimerChange]], None]
 
 MAX_RETRY_DELAY = dt.timedelta(minutes=1)
 
@@ -45,7 +49,7 @@ class TimerRows:
         outbox: The name of the outbox table, which separates the services in a database.
         timeouts: For each saga of the application, the names of the events that it handles.
         subscribed: A subscriber for each event name, to warn once if that is used as a timeout.
-        clock: Maps the database time to the time in use. The pytest plugin replaces it.
+        clock: Maps the database time to the time in use.
         wake: Called after a commit with the time until its first timer is due.
     """
 
@@ -56,7 +60,8 @@ class TimerRows:
         self.sagas = SagaRows(tables.sagas)
         self.timeouts: dict[str, Collection[str]] = {}
         self.subscribed: dict[str, str] = {}
-        self.clock: Callable[[dt.datetime], dt.datetime] = lambda now: now
+        self.clock: Clock = database_clock
+        self._on_applied: OnApplied = lambda *_: None
         self.wake: Callable[[dt.timedelta], None] = lambda _: None
         table = tables.timers
         sql = BatchSql(tables.timers)
@@ -69,6 +74,24 @@ class TimerRows:
         self._delete = sql.delete()
         self._delete_all = sql.delete(by="owner_key")
         self._lock = TableSql.portable(table, f"SELECT * {_BY_KEY} {{for_update}}")
+
+    @contextlib.contextmanager
+    def scoped(self, *, outbox: str, clock: Clock, on_applied: OnApplied) -> Iterator[None]:
+        """Give an existing application the timers of a test, in all threads.
+
+        Args:
+            outbox: The name under which they are stored.
+            clock: Their clock.
+            on_applied: Called with each transaction's changes, once they are written.
+        """
+        previous = self.outbox, self.clock, self._on_applied
+        self.outbox = outbox
+        self.clock = clock
+        self._on_applied = on_applied
+        try:
+            yield
+        finally:
+            self.outbox, self.clock, self._on_applied = previous
 
     def key_of(self, owner: tuple[str, str]) -> str:
         """Return the ``owner_key`` for an aggregate's type and id."""
@@ -95,7 +118,9 @@ class TimerRows:
             check_not_rolled_back(connection)
             check_character_set(connection)
             effective = [change for by_name in latest.values() for change in by_name.values()]
-            return self._write(connection, effective)
+            due_in = self._write(connection, effective)
+        self._on_applied(connection, changes)
+        return due_in
 
     def put(
         self, connection: sa.Connection, rows: Sequence[Values], *, replace: bool = True

@@ -14,6 +14,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.firing import EARLY_EVENT
 from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import (
@@ -62,10 +63,12 @@ _Change = Callable[[sa.Connection, dt.datetime, list[_LockedDelivery]], list[_Lo
 class DeliveryChanges:
     """Changes one batch of deliveries, except the claimed ones."""
 
-    def __init__(self, transactions: ITransactions, sql: SubscriberSql) -> None:
+    def __init__(
+        self, transactions: ITransactions, sql: SubscriberSql, clock: Clock = database_clock
+    ) -> None:
         self._transactions = transactions
         self._name = sql.name
-        self._subscriptions = SubscriptionRows(sql.tables.subscriptions, sql.group)
+        self._subscriptions = SubscriptionRows(sql.tables.subscriptions, sql.group, clock)
         self._queues = QueueRows(sql.tables)
         self._sql = BatchSql(sql.tables.deliveries)
         self._leases = BatchSql(sql.tables.queues).select(_Lease, by="queue_key")

@@ -113,8 +113,7 @@ class Retry:
 
     def delay(self, failures: int) -> dt.timedelta:
         """Return the backoff after this many failures."""
-        cap = self.max_delay or max(self.first_delay, dt.timedelta(minutes=10))
-        return Backoff(base=self.first_delay, cap=cap).delay(failures)
+        return backoff_of(self).delay(failures)
 
     def pauses(self, error: Exception) -> bool:
         """Return whether an exception pauses the subscriber."""
@@ -124,6 +123,12 @@ class Retry:
             if error_class in self.pause_on + self.give_up_on
         )
         return next(listed, None) in self.pause_on
+
+
+def backoff_of(retry: Retry) -> Backoff:
+    """Return the backoff of a retry policy."""
+    cap = retry.max_delay or max(retry.first_delay, dt.timedelta(minutes=10))
+    return Backoff(base=retry.first_delay, cap=cap)
 
 
 class RetryLater(Exception):  # noqa: N818  # a request, not an error

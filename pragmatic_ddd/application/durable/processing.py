@@ -73,6 +73,10 @@ class Item(NamedTuple):
     delivery: ClaimedDelivery
 
 
+def _delay_with_jitter(policy: Retry | Backoff, failures: int) -> dt.timedelta:
+    return policy.delay(failures)
+
+
 @attrs.frozen(eq=False, kw_only=True)
 class DeliveryProcessor:
     """Handles batches, and notes the progress in their queues. Thread-safe.
@@ -82,12 +86,14 @@ class DeliveryProcessor:
         serializer: Deserializes events.
         metrics: Counts calls and failures.
         on_failure: Called with each failed delivery, once its queue has the result.
+        delay: Returns a policy's delay after a number of failures. By default, it has jitter.
     """
 
     store: IDeliveryStore
     serializer: IEventSerializer
     metrics: IEventMetrics
     on_failure: Callable[[Item, Exception], None] = lambda *_: None
+    delay: Callable[[Retry | Backoff, int], dt.timedelta] = _delay_with_jitter
     _isolation: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     @property
@@ -102,7 +108,7 @@ class DeliveryProcessor:
         attempt = _Attempt(self, subscriber, handler)
         if first.delivery.has_crashed:
             crash = RuntimeError("the process crashed or lost its lease while handling this event")
-            attempt.fail(first, crash, _counted(first.delivery, handler.retry))
+            attempt.fail(first, crash, attempt.counted(first.delivery))
         elif first.delivery.takeovers:
             with self._isolated(subscriber, first.delivery):
                 attempt.run_after_takeover(first)
@@ -156,7 +162,7 @@ class _Attempt:
         try:
             is_held = self.subscriber.workers.blocking(mark)
         except OutboxStoreError as error:
-            self.fail(item, error, _waiting(item.delivery))
+            self.fail(item, error, self._waiting(item.delivery))
             return
         queue = item.queue
         finished = item.queue.finished
@@ -167,7 +173,7 @@ class _Attempt:
         if queue.finished == finished and queue.result is None and not queue.unmarked:
             # Without a result, the next claim would take the recorded start for a crash.
             expired = ClaimLostError("the lease expired before the handler was called")
-            self.fail(item, expired, _waiting(item.delivery))
+            self.fail(item, expired, self._waiting(item.delivery))
 
     def run(self, batch: Sequence[Item]) -> None:
         # Decoded for each call, because a failed one may have changed its events.
@@ -205,6 +211,18 @@ class _Attempt:
             self._report(item.delivery, error, item.queue.result)
         self.processor.on_failure(item, error)
 
+    def counted(self, delivery: ClaimedDelivery) -> DeliveryResult:
+        """Return the result of a failure that uses an attempt."""
+        attempts = delivery.attempts + 1
+        if attempts >= self.handler.retry.attempts:
+            return _DEAD_LETTER
+        delay = self.processor.delay(self.handler.retry, attempts)
+        return attrs.evolve(_retrying(delay), counted=True)
+
+    def _waiting(self, delivery: ClaimedDelivery) -> DeliveryResult:
+        uncounted_failures = delivery.failures - delivery.attempts + 1
+        return _retrying(self.processor.delay(WAIT_BACKOFF, uncounted_failures))
+
     def _decode(self, batch: Sequence[Item]) -> dict[Item, DomainEvent]:
         """Return the events of each queue up to its first failure."""
         events: dict[Item, DomainEvent] = {}
@@ -226,7 +244,9 @@ class _Attempt:
             except Exception as error:  # noqa: BLE001  # recorded once it is first in its queue
                 if index == queue.finished:
                     is_newer = isinstance(error, UnknownEventTypeError)
-                    self.fail(item, error, _waiting(item.delivery) if is_newer else _DEAD_LETTER)
+                    self.fail(
+                        item, error, self._waiting(item.delivery) if is_newer else _DEAD_LETTER
+                    )
         return events
 
     def _call(self, events: dict[Item, DomainEvent]) -> bool:
@@ -288,7 +308,7 @@ class _Attempt:
         ):
             self.fail(first, error, _DEAD_LETTER)
         else:
-            self.fail(first, error, _counted(first.delivery, retry))
+            self.fail(first, error, self.counted(first.delivery))
 
     def _uncounted(self, delivery: ClaimedDelivery, error: Exception) -> DeliveryResult | None:
         """Return the result of an error that is not the event's fault, and note a pause."""
@@ -297,12 +317,14 @@ class _Attempt:
             return None
         cause = error.__cause__ if isinstance(error, BroadcastSendError) else error
         if isinstance(cause, InboxUnavailableError | BrokerUnavailableError | ClaimLostError):
-            return _waiting(delivery)
+            return self._waiting(delivery)
         if not retry.pauses(error):
             return None
         pause = _retrying(min(retry.first_delay, _MAX_PROBE_INTERVAL))
         self.pause = attrs.evolve(pause, error=error_line(error))
-        return _retrying(min(retry.delay(delivery.failures + 1), _MAX_PROBE_INTERVAL))
+        return _retrying(
+            min(self.processor.delay(retry, delivery.failures + 1), _MAX_PROBE_INTERVAL)
+        )
 
     def _report(self, delivery: ClaimedDelivery, error: Exception, result: DeliveryResult) -> None:
         message = delivery.message
@@ -330,16 +352,6 @@ class _Attempt:
 
 
 _DEAD_LETTER = DeliveryResult(status=DeliveryStatus.FAILED, counted=True)
-
-
-def _counted(delivery: ClaimedDelivery, retry: Retry) -> DeliveryResult:
-    if delivery.attempts + 1 >= retry.attempts:
-        return _DEAD_LETTER
-    return attrs.evolve(_retrying(retry.delay(delivery.attempts + 1)), counted=True)
-
-
-def _waiting(delivery: ClaimedDelivery) -> DeliveryResult:
-    return _retrying(WAIT_BACKOFF.delay(delivery.failures - delivery.attempts + 1))
 
 
 def _retrying(delay: dt.timedelta) -> DeliveryResult:

@@ -38,9 +38,13 @@ class Backoff:
 
     def delay(self, failures: int) -> dt.timedelta:
         """Return the delay after ``failures`` consecutive failures, which may be any number."""
+        return self.longest_delay(failures) * random.uniform(0.5, 1.0)  # noqa: S311  # jitter
+
+    def longest_delay(self, failures: int) -> dt.timedelta:
+        """Return that delay without jitter."""
         doublings = min(max(failures - 1, 0), _MAX_DOUBLINGS)
         seconds = min(self.base.total_seconds() * 2.0**doublings, self.cap.total_seconds())
-        return dt.timedelta(seconds=seconds * random.uniform(0.5, 1.0))  # noqa: S311  # jitter
+        return dt.timedelta(seconds=seconds)
 
 
 _ROUND_BACKOFF = Backoff(base=dt.timedelta(seconds=1), cap=dt.timedelta(seconds=30))
