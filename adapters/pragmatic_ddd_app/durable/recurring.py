@@ -18,6 +18,7 @@ from pragmatic_ddd.domain.names import is_name
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_app.durable.cron import expand, split_fixed_second, step_warnings
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import time_text
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
@@ -51,10 +52,6 @@ class RecurringEvent:
     def __attrs_post_init__(self) -> None:
         check_type("cron", self.cron, str)
         check_type("timezone", self.timezone, str)
-        fields = self.cron.split()
-        if fields[:-5] == ["0"]:  # cronsim adjusts only five fields to daylight saving time
-            del fields[0]
-        self.cron = " ".join(fields)
         if self.missed not in ("latest", "all"):
             raise self._error(f'missed must be "latest" or "all", got {safe_repr(self.missed)}')
         try:
@@ -63,7 +60,8 @@ class RecurringEvent:
             expected = 'timezone must be an IANA name, such as "UTC" or "Europe/Berlin"'
             raise self._error(f"{expected}, got {self.timezone!r}") from None
         try:
-            first = next(ticks(self.cron, self.timezone, dt.datetime.now(dt.UTC)))
+            expanded = expand(self.cron)
+            first = next(ticks(expanded, self.timezone, dt.datetime.now(dt.UTC)))
         except ImportError as error:
             raise self._error("cronsim is missing: pip install 'pragmatic-ddd[cron]'") from error
         except (StopIteration, ValueError) as error:
@@ -71,8 +69,16 @@ class RecurringEvent:
                 'expected a cron expression (minute, hour, day, month, weekday) such as "0 3 * * '
                 f'*", got {self.cron!r}: {str(error) or "it never matches"}'
             ) from None
+        self.cron = expanded
         event = self.encoding.decode(self._message(first))
         self.event_type, self._aliases = event.event_type, event.event_aliases
+
+    def warnings(self) -> list[tuple[str, str]]:
+        """Return a problem and its fix for each likely mistake in a valid expression."""
+        return [
+            (f"recurring event {self.name!r}: {problem}", fix)
+            for problem, fix in step_warnings(self.cron)
+        ]
 
     def key_in(self, timers: TimerRows, alias: str = "") -> str:
         """Return the ``owner_key`` of its timer."""
@@ -84,6 +90,8 @@ class RecurringEvent:
 
     def register(self, timers: TimerRows, connection: sa.Connection) -> None:
         """Create its timer, or move it to the next tick of a changed schedule."""
+        for problem, fix in self.warnings():
+            _logger.warning("%s: %s", problem, fix)
         key, now = (
             {"owner_key": self.key_in(timers), "name": self.name},
             timers.database_time(connection),
@@ -164,12 +172,16 @@ def ticks(cron: str, timezone: str, after: dt.datetime) -> Iterator[dt.datetime]
     """Return the later times that match, in UTC. Raise ``ValueError`` for an invalid expression."""
     import cronsim  # needs the cron extra
 
+    # cronsim adjusts only five fields to daylight saving time, so the second is added afterwards.
+    second, expression = split_fixed_second(cron)
+    offset = dt.timedelta(seconds=second)
+    start = (after - offset).astimezone(zoneinfo.ZoneInfo(timezone))
     try:
-        found = cronsim.CronSim(cron, after.astimezone(zoneinfo.ZoneInfo(timezone)))
+        found = (utc(match) + offset for match in cronsim.CronSim(expression, start))
     except cronsim.CronSimError as error:
         raise ValueError(str(error)) from error
     # Within an hour that the clocks repeat, cronsim also returns times of its first occurrence.
-    return (one for one in map(utc, found) if one > after)
+    return (one for one in found if one > after)
 
 
 def _latest_tick(schedule: tuple[str, str], due: dt.datetime, now: dt.datetime) -> dt.datetime:
