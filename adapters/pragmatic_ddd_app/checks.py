@@ -186,6 +186,7 @@ class ApplicationChecks:
                 yield Problem(found.problem, found.fix, found.severity)
         yield from (Problem(*one) for one in self.subscriptions.format_problems(self.roles))
         yield from (warning(*one) for one in java_warnings(self.messaging.formats, self.consumers))
+        yield from (warning(*problem) for problem in self.subscriptions.saga_warnings(self.roles))
         if (durable := self.subscriptions.durable) is None:
             yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
         else:

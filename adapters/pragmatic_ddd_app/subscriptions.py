@@ -34,6 +34,7 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table, watermark_table
 from pragmatic_ddd_sqlalchemy.connections.event_loops import LoopThread
+from pragmatic_ddd_sqlalchemy.durable.saga_fields import unmapped_fields
 
 _logger = logging.getLogger(__name__)
 
@@ -148,6 +149,11 @@ class Subscriptions:
             *unread_problems(formats, self.declared, self.topics(roles, published=False)),
         ]
 
+    def saga_warnings(self, roles: Collection[str]) -> list[tuple[str, str]]:
+        """Return each attribute that the sagas of these roles would not store, with its fix."""
+        sagas = [subscription.saga.saga for subscription in self.run_by(roles) if subscription.saga]
+        return [problem for saga in dict.fromkeys(sagas) for problem in unmapped_fields(saga)]
+
     def log(self, roles: Collection[str]) -> None:
         """Log what a process with these roles consumes."""
         manager = self._messaging.inspected
@@ -158,6 +164,8 @@ class Subscriptions:
                 origin = ", ".join(self.topics_of(one)) or "its own timers"
             _logger.info("subscriber %r handles %s from %s", one.name, events, origin)
         for problem, fix in java_warnings(self._messaging.formats, self.run_by(roles)):
+            _logger.warning("%s: %s", problem, fix)
+        for problem, fix in self.saga_warnings(roles):
             _logger.warning("%s: %s", problem, fix)
         if "consume" in roles and self._messaging.group and not self.declared:
             _logger.warning(

@@ -4,6 +4,7 @@ An event's ``aggregate_id`` is always text, which PostgreSQL does not compare wi
 which SQLAlchemy cannot bind as a UUID on SQLite.
 """
 
+import contextlib
 import uuid
 from typing import Any
 
@@ -99,3 +100,28 @@ def _converts_values(kind: sa.TypeDecorator[Any]) -> bool:
         getattr(type(kind), name) is not getattr(sa.TypeDecorator, name)
         for name in ("process_bind_param", "bind_processor")
     )
+
+
+def bindable_key(column: sa.ColumnElement[Any], key: object, dialect: sa.Dialect) -> object:
+    """Convert text that a custom column type rejects to the UUID or integer that it accepts.
+
+    Such a type rarely declares its ``python_type``. The result has the same text as ``key``.
+    """
+    if not isinstance(key, str) or _can_bind(column, key, dialect):
+        return key
+    for parse in (uuid.UUID, int):
+        with contextlib.suppress(ValueError):
+            parsed = parse(key)
+            if str(parsed) == key and _can_bind(column, parsed, dialect):
+                return parsed
+    return key
+
+
+def _can_bind(column: sa.ColumnElement[Any], value: object, dialect: sa.Dialect) -> bool:
+    process = column.type.dialect_impl(dialect).bind_processor(dialect)
+    try:
+        if process is not None:
+            process(value)
+    except Exception:  # noqa: BLE001  # a custom type may raise anything
+        return False
+    return True

@@ -1,7 +1,6 @@
 """Turns a saga class into the subscriptions of one durable subscriber."""
 
 import functools
-import inspect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import attrs
@@ -12,6 +11,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.domain import DomainEvent, Saga
+from pragmatic_ddd.domain.annotations import annotations_of, signature_of
 from pragmatic_ddd.domain.saga import SagaStep, steps_of
 from pragmatic_ddd.errors import SagaCorrelationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery
@@ -42,16 +42,16 @@ class SagaDeclaration:
             raise self.error(
                 f'name it, as in class {saga.__name__}(..., Saga, name="shop.checkout")'
             )
-        if all(one.if_missing != "start" for one in steps_of(saga).values()):
+        if all(step.if_missing != "start" for step in steps_of(saga).values()):
             raise self.error(
                 "it has no starting method: mark one with "
                 "@starts_with(lambda event: event.aggregate_id)"
             )
-        fields = {name for owner in saga.__mro__ for name in inspect.get_annotations(owner)}
+        fields = {name for owner in saga.__mro__ for name in annotations_of(owner)}
         if both := sorted(fields.intersection(steps_of(saga))):
             raise self.error(f"{both[0]} is both a field and a method: rename one of them")
         try:
-            inspect.signature(saga.__init__).bind(None, id=None)
+            signature_of(saga.__init__).bind(None, id=None)
         except TypeError as error:
             fix = "it is created with only id, so give its other fields defaults"
             raise self.error(f"{fix} ({error})") from error
@@ -85,7 +85,7 @@ class SagaDeclaration:
         if (mapper := sa.inspect(self.saga, raiseerr=False)) is None:
             name = self.saga.__name__
             raise self.error(f"map it first, as in class {name}(Base, Versioned, Saga, name=...)")
-        if [mapper.get_property_by_column(one).key for one in mapper.primary_key] != ["id"]:
+        if [mapper.get_property_by_column(column).key for column in mapper.primary_key] != ["id"]:
             raise self.error("its primary key must be one attribute, id, for the correlation key")
         if mapper.version_id_col is None:
             raise self.error("its events need a version to stay in order: add the Versioned mixin")
@@ -123,13 +123,18 @@ def declarations_of(sagas: object) -> list[SagaDeclaration]:
     """Return the declarations for the argument ``sagas``."""
     if not isinstance(sagas, Iterable) or isinstance(sagas, str):
         raise TypeError(f"sagas must be a list, such as [Checkout], got {safe_repr(sagas)}")
-    return [SagaDeclaration(saga=one) for one in sagas]
+    return [SagaDeclaration(saga=saga) for saga in sagas]
 
 
 def possible_timeouts(declared: Iterable[object], known: EventTypes) -> set[type[DomainEvent]]:
     """Return the events that sagas handle after their start. A timeout needs no topic."""
-    steps = [one.steps(known) for one in declared if isinstance(one, SagaDeclaration)]
-    return {event for one in steps for event in one if one[event][1].if_missing != "start"}
+    return {
+        event
+        for declaration in declared
+        if isinstance(declaration, SagaDeclaration)
+        for event, (_, step) in declaration.steps(known).items()
+        if step.if_missing != "start"
+    }
 
 
 def _handle(handler: SagaHandler, event: DomainEvent, session: Session) -> None:

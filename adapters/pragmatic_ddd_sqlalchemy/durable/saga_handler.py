@@ -12,16 +12,15 @@ delivery is dead-lettered and the timer stays, so a late start still applies the
 """
 
 import contextlib
-import copy
 import datetime as dt
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.orm import Session, attributes
+from sqlalchemy.orm import Session, class_mapper
 
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.event_origin import origin_of
@@ -35,7 +34,9 @@ from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaStatus, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.durable.firing import EARLY_EVENT, TIMER_HEADER
 from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow, TimerRow
+from pragmatic_ddd_sqlalchemy.durable.saga_mutations import tracking_mutations
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows, message_in
+from pragmatic_ddd_sqlalchemy.keys import bindable_key, key_value
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
 _logger = logging.getLogger(__name__)
@@ -66,10 +67,15 @@ class SagaHandler:
     metrics: IEventMetrics
 
     def id_of(self, event: DomainEvent) -> object:
-        """Return the id of an event's instance, or raise ``SagaCorrelationError``."""
+        """Return the id of an event's instance, whose text is the stored saga key.
+
+        Raises:
+            SagaCorrelationError: The key is invalid.
+        """
         if self.timer_name(event) is not None:
             return saga_id(self.saga, _message_of(event).aggregate_id)
-        return saga_id(self.saga, self.steps[event.event_type][1].key(event))
+        _, step = self.steps[event.event_type]
+        return saga_id(self.saga, step.key(event))
 
     def timer_name(self, event: DomainEvent) -> str | None:
         """Return the name of the timer that has made this delivery, if one has."""
@@ -79,10 +85,12 @@ class SagaHandler:
 
     def handle(self, session: Session, event: DomainEvent) -> None:
         """Lock the event's instance, and apply, keep or ignore the event."""
-        timers, identity = self.timers, self.id_of(event)
+        timers = self.timers
+        key = self.id_of(event)
         connection = session.connection(bind_arguments={"clause": sa.update(timers.tables.sagas)})
+        identity = bindable_key(class_mapper(self.saga).primary_key[0], key, connection.dialect)
         now = timers.database_time(connection)
-        row = timers.sagas.lock(connection, timers.outbox, self.saga, str(identity), now)
+        row = timers.sagas.lock(connection, timers.outbox, self.saga, str(key), now)
         before = dict(row)
         _Instance(self, cast("OutboxSession", session), connection, identity, row).handle(event)
         if row["status"] == SagaStatus.WAITING and not row["early"]:
@@ -106,7 +114,8 @@ class _Instance:
     row: SagaRow
 
     def handle(self, event: DomainEvent) -> None:
-        saga, timer = self._load(), self.handler.timer_name(event)
+        saga = self._load()
+        timer = self.handler.timer_name(event)
         if self.row["status"] == SagaStatus.COMPLETED:
             self._ignore(event, IgnoreReason.COMPLETED)
             if timer is not None:  # the application may have set it after the completion
@@ -121,12 +130,15 @@ class _Instance:
                 self._apply(saga, event)
 
     def _load(self) -> Saga | None:
-        kind, status = self.handler.saga, self.row["status"]
+        saga_class = self.handler.saga
+        status = self.row["status"]
         if status == SagaStatus.COMPLETED:
             return None
         # On MySQL, only a locking read sees the latest version, but it must not lock a missing row.
-        lock: Any = {"of": kind} if status == SagaStatus.RUNNING else None
-        saga = self.session.get(kind, self.identity, with_for_update=lock)
+        lock: Any = {"of": saga_class} if status == SagaStatus.RUNNING else None
+        # A TypeDecorator without a conversion accepts text, which the driver may reject.
+        key = key_value(class_mapper(saga_class).primary_key[0], self.identity, self.connection)
+        saga = self.session.get(saga_class, key, with_for_update=lock)
         if saga is None and lock:
             raise SagaCorrelationError(
                 f"{self} is running, but its row is missing from {self.row['state_table']}: "
@@ -162,14 +174,15 @@ class _Instance:
                 "and replay this one, or skip it. If that is expected, use "
                 '@handles(..., if_missing="ignore")'
             )
-        action = self.handler.steps[event.event_type][1].if_missing
+        _, step = self.handler.steps[event.event_type]
         self.row["correlation_id"] = MessageContext.of(event, "").correlation_id
-        if action == "ignore":
+        if step.if_missing == "ignore":
             self._ignore(event, IgnoreReason.MISSING)
-        elif action == "wait":
+        elif step.if_missing == "wait":
             self._keep(_message_of(event))
         else:
-            saga = self.session.outbox_work.started = self.handler.saga.for_key(self.identity)
+            saga = self.handler.saga.for_key(self.identity)
+            self.session.outbox_work.started = saga
             self.row["status"] = SagaStatus.RUNNING.value
             self._apply(saga, event)
             self.session.add(saga)
@@ -185,11 +198,13 @@ class _Instance:
             aggregate_id=self.row["saga_key"],
             headers={**message.headers, EARLY_HEADER: replaced},
         )
-        name, timeout = _early_name(self.row["early"]), self.handler.start_timeout
-        self._record(name=name, message=kept, due=timeout, kind=TimerKind.EARLY)
+        name = _early_name(self.row["early"])
+        self._record(name=name, message=kept, due=self.handler.start_timeout, kind=TimerKind.EARLY)
 
     def _apply_early_events(self, saga: Saga) -> None:
-        count, self.row["early"], timers = self.row["early"], 0, self.handler.timers
+        timers = self.handler.timers
+        count = self.row["early"]
+        self.row["early"] = 0
         for number in range(1, count + 1):
             timer = timers.lock(self.connection, self.row["owner_key"], _early_name(number))
             if timer is None:  # an operator has cancelled or skipped it
@@ -218,8 +233,9 @@ class _Instance:
         if saga.is_completing:
             self._ignore(event, IgnoreReason.COMPLETED)
             return
-        method = getattr(saga, self.handler.steps[event.event_type][0])
-        with _tracking_mutations(saga):
+        method_name, _ = self.handler.steps[event.event_type]
+        method = getattr(saga, method_name)
+        with tracking_mutations(self.session, saga):
             result = synchronous_result(method.__qualname__, method(event))
         if isinstance(result, DomainEvent):
             raise TypeError(f"{method.__qualname__} returned an event: pass it to collect_event()")
@@ -240,18 +256,6 @@ class _Instance:
 
     def __str__(self) -> str:
         return f"saga {self.row['saga_type']} {self.row['saga_key']!r}"
-
-
-@contextlib.contextmanager
-def _tracking_mutations(saga: Saga) -> Iterator[None]:
-    """Store the JSON and array values that the block changes in place, which the ORM misses."""
-    values, columns = vars(saga), attributes.instance_state(saga).mapper.column_attrs
-    names = [one.key for one in columns if type(values.get(one.key)) in (dict, list, set)]
-    before = {name: copy.deepcopy(values[name]) for name in names}
-    yield
-    for name in names:
-        if name in values and values[name] != before[name]:
-            attributes.flag_modified(saga, name)
 
 
 def _message_of(event: DomainEvent) -> OutboxMessage:
