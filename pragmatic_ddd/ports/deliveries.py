@@ -64,7 +64,8 @@ class ClaimedDelivery:
     """A delivery in a claimed queue.
 
     Attributes:
-        id: The row id.
+        id: The row id. After a failover, another delivery can have it.
+        queue_key: Identifies the delivery, together with the message id.
         message: The message as it was received.
         topic: The topic that it came from, or an empty string.
         attempts: The failures that count toward the limit.
@@ -74,6 +75,7 @@ class ClaimedDelivery:
     """
 
     id: int
+    queue_key: str
     message: OutboxMessage
     topic: str = ""
     attempts: int = 0

@@ -122,11 +122,13 @@ class BatchSql:
             # Not VALUES(), for which MySQL sends a deprecation warning.
             duplicate = "ON DUPLICATE KEY UPDATE " + change(old="{table}", new="b")
         # MySQL's drivers combine plain rows, and would escape a payload in JSON twice.
-        mysql = f"SELECT * FROM {self._rows('mysql', columns)}" if changes else f"VALUES ({values})"
+        mysql = (
+            f"SELECT * FROM {self.source('mysql', columns)}" if changes else f"VALUES ({values})"
+        )
         return self._statement(
             {
                 "postgresql": f"INSERT INTO {{table}} AS t ({listed}) "
-                f"SELECT * FROM {self._rows('postgresql', columns)} {conflict}",
+                f"SELECT * FROM {self.source('postgresql', columns)} {conflict}",
                 "mysql": f"INSERT INTO {{table}} ({listed}) {mysql} {duplicate}",
                 "sqlite": f"INSERT INTO {{table}} AS t ({listed}) VALUES ({values}) {conflict}",
             }
@@ -143,7 +145,7 @@ class BatchSql:
         return self._statement(
             {
                 "postgresql": f"UPDATE {{table}} AS t SET {assignments('{0} = b.{0}')} "
-                f"FROM {self._rows('postgresql', given)} WHERE {_joined(key)}",
+                f"FROM {self.source('postgresql', given)} WHERE {_joined(key)}",
                 "mysql": f"UPDATE {self._join('mysql', given, key)} "
                 f"SET {assignments('t.{0} = b.{0}')}",
                 "sqlite": f"UPDATE {{table}} SET {assignments('{0} = :{0}')} WHERE {_bound(key)}",
@@ -155,7 +157,7 @@ class BatchSql:
         key = by or self._key
         return self._statement(
             {
-                "postgresql": f"DELETE FROM {{table}} AS t USING {self._rows('postgresql', key)} "
+                "postgresql": f"DELETE FROM {{table}} AS t USING {self.source('postgresql', key)} "
                 f"WHERE {_joined(key)}",
                 "mysql": f"DELETE t FROM {self._join('mysql', key, key)}",
                 "sqlite": f"DELETE FROM {{table}} WHERE {_bound(key)}",
@@ -172,9 +174,10 @@ class BatchSql:
     def _join(self, kind: str, columns: str, by: str, index: str = "") -> str:
         """Read the batch first. Any other plan would scan or lock unrelated rows."""
         join = {"postgresql": "JOIN", "mysql": "STRAIGHT_JOIN", "sqlite": "CROSS JOIN"}[kind]
-        return f"{self._rows(kind, columns)} {join} {_indexed(kind, index)} ON {_joined(by)}"
+        return f"{self.source(kind, columns)} {join} {_indexed(kind, index)} ON {_joined(by)}"
 
-    def _rows(self, kind: str, columns: str) -> str:
+    def source(self, kind: str, columns: str) -> str:
+        """Return the batch as a table with the alias ``b``, for one kind of database."""
         source, column = {
             "postgresql": ("json_to_recordset(CAST(:batch AS json)) AS b ({})", "{0} {1}"),
             "mysql": ("JSON_TABLE(:batch, '$[*]' COLUMNS ({})) AS b", "{0} {1} PATH '$.{0}'"),

@@ -295,6 +295,7 @@ def _positions(queues: Sequence[QueueRow]) -> list[QueuePosition]:
 def _delivery_of(row: ClaimRow) -> ClaimedDelivery:
     return ClaimedDelivery(
         id=row["id"],
+        queue_key=row["queue_key"],
         message=delivered_message(row),
         topic=row["topic"],
         attempts=row["attempts"],

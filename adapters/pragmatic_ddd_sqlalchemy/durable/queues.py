@@ -23,7 +23,6 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryStatus,
 )
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH
-from pragmatic_ddd_sqlalchemy.dialects import mysql, postgresql
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
     BatchSql,
     Values,
@@ -56,14 +55,10 @@ WHERE queue_key = :queue_key AND seq >= :head ORDER BY seq LIMIT 1
 _FENCE = "takeovers = :takeovers AND status NOT IN ('DONE', 'SKIPPED', 'FAILED')"
 _DONE = """SET status = 'DONE', status_at = {now}, seq = NULL, payload = NULL, headers = NULL,
     traceback = NULL"""
-_COMPLETE = {
-    "postgresql": f"UPDATE {{table}} {_DONE} "
-    f"WHERE id = ANY (ARRAY({postgresql.FRAGMENTS['ids']})) AND {_FENCE}",
-    "mysql": f"UPDATE {mysql.FRAGMENTS['ids']} STRAIGHT_JOIN {{table}} AS t FORCE INDEX (PRIMARY) "
-    f"ON t.id = b.id {_DONE} WHERE {_FENCE}",
-    "sqlite": f"UPDATE {{table}} {_DONE} "
-    f"WHERE id IN (SELECT value FROM json_each(:batch)) AND {_FENCE}",
-}
+# A replica that is promoted while it lags gives the lost ids to other deliveries, so a write
+# without the queue's lock also checks the queue and the message. SUBSTR keeps the planner from
+# choosing the queue's index.
+_IS_THIS_DELIVERY = "id = :id AND message_id = :message_id AND SUBSTR(queue_key, 1) = :queue_key"
 
 
 class _Head(QueuePosition):
@@ -108,8 +103,8 @@ class QueueRows:
         self._fail = deliveries.update(
             "status status_at attempts failures is_started due_at last_error traceback saga_key"
         )
-        by_id = f"WHERE id = :id AND {_FENCE}"
-        self._complete = TableSql(tables.deliveries, _COMPLETE)
+        by_id = f"WHERE {_IS_THIS_DELIVERY} AND {_FENCE}"
+        self._complete = _batch_completion(deliveries)
         self._complete_one = TableSql.portable(
             tables.deliveries, f"UPDATE {{table}} {_DONE} {by_id}"
         )
@@ -176,11 +171,11 @@ class QueueRows:
     def complete(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
         """Mark deliveries with equal ``takeovers`` as DONE, or raise ``ClaimLostError``."""
         first = deliveries[0]
-        parameters: dict[str, object] = {"id": first.id, "takeovers": first.takeovers}
+        parameters = _identity_of(first)
         statement = self._complete_one
         if len(deliveries) > 1:
             statement = self._complete
-            parameters["batch"] = as_json([delivery.id for delivery in deliveries])
+            parameters["batch"] = as_json([_identity_of(delivery) for delivery in deliveries])
         if statement.on(connection).execute(connection, parameters).rowcount != len(deliveries):
             raise ClaimLostError(
                 f"the delivery of event {first.message.message_id} was taken over or removed, or "
@@ -189,7 +184,7 @@ class QueueRows:
 
     def mark_started(self, connection: sa.Connection, delivery: ClaimedDelivery) -> bool:
         """See ``IDeliveryStore.mark_started``."""
-        parameters = {"id": delivery.id, "takeovers": delivery.takeovers}
+        parameters = _identity_of(delivery)
         return self._start.on(connection).execute(connection, parameters).rowcount == 1
 
     def renew(
@@ -276,7 +271,7 @@ class QueueRows:
             if claim in busy or row["seq"] is None:  # a commit that raised may have succeeded
                 continue
             if claim.result is None:
-                parameters = {"id": delivery.id, "takeovers": delivery.takeovers}
+                parameters = _identity_of(delivery)
                 self._complete_one.on(connection).execute(connection, parameters)
             else:
                 failures.append(_failure(connection, now, row, claim.result))
@@ -323,6 +318,35 @@ class QueueRows:
         return {
             claim: {keys[pair] for pair in pairs if pair in keys} for claim, pairs in wanted.items()
         }
+
+
+def _batch_completion(deliveries: BatchSql) -> TableSql:
+    """Return the statement that marks a batch as DONE, and reads it by the primary key."""
+    columns = "id queue_key message_id"
+    postgresql = deliveries.source("postgresql", columns)
+    sqlite = deliveries.source("sqlite", columns)
+    # IS TRUE keeps the planner from making this a join.
+    is_listed = "(queue_key || message_id IN (SELECT b.queue_key || b.message_id FROM {})) IS TRUE"
+    texts = {
+        "postgresql": f"UPDATE {{table}} {_DONE} "
+        f"WHERE id = ANY (ARRAY(SELECT b.id FROM {postgresql})) "
+        f"AND {is_listed.format(postgresql)} AND {_FENCE}",
+        "mysql": f"UPDATE {deliveries.source('mysql', columns)} "
+        f"STRAIGHT_JOIN {{table}} AS t FORCE INDEX (PRIMARY) ON t.id = b.id {_DONE} "
+        f"WHERE t.queue_key = b.queue_key AND t.message_id = b.message_id AND {_FENCE}",
+        "sqlite": f"UPDATE {{table}} {_DONE} WHERE id IN (SELECT b.id FROM {sqlite}) "
+        f"AND {is_listed.format(sqlite)} AND {_FENCE}",
+    }
+    return TableSql(deliveries.table, texts)
+
+
+def _identity_of(delivery: ClaimedDelivery) -> dict[str, object]:
+    return {
+        "id": delivery.id,
+        "queue_key": delivery.queue_key,
+        "message_id": delivery.message.message_id,
+        "takeovers": delivery.takeovers,
+    }
 
 
 def _holds(claim: ClaimedQueue, locked: Mapping[str, QueueRow]) -> bool:

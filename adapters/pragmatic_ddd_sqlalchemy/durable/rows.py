@@ -53,9 +53,10 @@ class DeliveryId(TypedDict):
 
 
 class DeliveryReference(DeliveryId):
-    """A delivery, and the queue that must be locked to change it."""
+    """Identifies a delivery across transactions. After a failover, its id alone does not."""
 
     queue_key: str
+    message_id: str
 
 
 class DeliveryAttempts(DeliveryId):

@@ -44,7 +44,6 @@ class _FoundDelivery(DeliveryReference):
 
 
 class _LockedDelivery(DeliveryReference):
-    message_id: str
     aggregate_type: str
     status: str
     takeovers: int
@@ -128,6 +127,24 @@ class DeliveryChanges:
 
         return self._run(change, rows, wakes_dependents=True)
 
+    def delete_finished(self, rows: Sequence[DeliveryReference]) -> int:
+        """Delete DONE and SKIPPED deliveries, which are in no queue."""
+
+        def delete(connection: sa.Connection) -> int:
+            finished = [row for row in self._find_again(connection, rows) if row["seq"] is None]
+            self._sql.delete().execute(connection, finished)
+            return len(finished)
+
+        return self._transactions.write(delete)
+
+    def _find_again(
+        self, connection: sa.Connection, rows: Sequence[DeliveryReference]
+    ) -> list[_FoundDelivery]:
+        """Return the rows of an earlier transaction whose ids have not been reused since."""
+        expected = {(row["queue_key"], row["message_id"]) for row in rows}
+        found = self._find.fetch(connection, rows)
+        return [row for row in found if (row["queue_key"], row["message_id"]) in expected]
+
     def _delete_timers(self, connection: sa.Connection, rows: Sequence[_LockedDelivery]) -> None:
         """Delete the fired timers that a saga would have deleted when it handled these."""
         kinds = (self._name, EARLY_EVENT)
@@ -164,7 +181,7 @@ class DeliveryChanges:
         self._end_expired_claims(connection, now, queues)
         wanted = [
             row
-            for row in self._find.fetch(connection, rows)
+            for row in self._find_again(connection, rows)
             if row["seq"] is not None and row["seq"] not in _claimed(queues.get(row["queue_key"]))
         ]
         free = [row for row in wanted if row["queue_key"] not in busy]

@@ -404,7 +404,7 @@ class DeliveryOperations:
         drop = functools.partial(self._delete_unfinished, on_progress)
         dropped = sweep(unfinished, drop)
         if event_type is None or registered <= {event_type}:
-            sweep(self._sql.select(FINISHED, *reference), self._delete_finished)
+            sweep(self._sql.select(FINISHED, *reference), self._changes.delete_finished)
         self._transactions.write(functools.partial(self._unregister, event_type))
         time.sleep(_INTAKE_SECONDS)
         dropped += sweep(unfinished, drop)
@@ -453,12 +453,6 @@ class DeliveryOperations:
                 "so the removal is incomplete: stop it, wait for durable.lease, and remove again"
             )
         return count
-
-    def _delete_finished(self, rows: list[DeliveryReference]) -> int:
-        self._transactions.write(
-            lambda connection: BatchSql(self._table).delete().execute(connection, rows)
-        )
-        return len(rows)
 
     def _update(self, **values: object) -> None:
         if not self._transactions.write(
