@@ -95,7 +95,12 @@ class DurableDeliveries:
         self._transactions = Transactions(rows, tables.subscriptions)
         self.now = dt.datetime.now(dt.UTC)
         self._store = SqlAlchemyDeliveryStore(
-            self._transactions, tables, self._group, MAX_DELAY, clock=self._clock
+            self._transactions,
+            tables,
+            self._group,
+            MAX_DELAY,
+            clock=self._clock,
+            event_names=setup.event_names,
         )
         self._subscriptions = SubscriptionRows(tables.subscriptions, self._group, self._clock)
         self._timers = ManualTimers(setup, rows, lambda: self.now)

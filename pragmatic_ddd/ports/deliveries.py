@@ -228,6 +228,8 @@ class IDeliveryStore(Protocol):
     def store(self, events: Sequence[ReceivedEvent]) -> Mapping[str, Collection[str]]:
         """Append events to the queues of all registered subscribers, ignoring duplicates.
 
+        It first restores any subscription that was passed to ``register`` and is missing.
+
         Returns:
             The subscribers of each event name that has any.
 

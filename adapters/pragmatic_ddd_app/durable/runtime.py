@@ -42,7 +42,15 @@ class DurableRuntime:
     ) -> None:
         messaging = wiring.messaging
         config = setup.config
-        self.store = SqlAlchemyDeliveryStore(transactions, setup.tables, group, config.lease)
+        self.store = SqlAlchemyDeliveryStore(
+            transactions,
+            setup.tables,
+            group,
+            config.lease,
+            event_names=setup.event_names,
+            # A broker may have lost an event, so its late copy must be handled.
+            outbox=None if messaging.has_broker else wiring.store.table,
+        )
         self._registrations = setup.registrations(subscriptions.declared)
         self.manager = _storing_manager(wiring, Intake(self.store, self._wake))
         self._handlers = DurableHandlers(

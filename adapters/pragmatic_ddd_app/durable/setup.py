@@ -52,6 +52,12 @@ class DurableSetup:
         if self.group is not None and (invalid := _key_problem("group", self.group)):
             raise ConfigurationError([invalid])
 
+    @property
+    def event_names(self) -> dict[str, tuple[str, ...]]:
+        """For each name and alias of the application's events, all names of that event."""
+        all_names = [(event.event_type, *event.event_aliases) for event in self._messaging.events]
+        return {name: names for names in all_names for name in names}
+
     def check(self, new: Subscription, declared: Sequence[Subscription]) -> None:
         """Raise ``SubscriptionError`` if a subscriber cannot be durable."""
         problem = _key_problem("the name", new.name)
@@ -115,10 +121,7 @@ class DurableSetup:
         """Return what these roles fire: a relay the events, and a consumer its sagas' timers."""
         firing = TimerFiring(timers=self.timers, decode=self._wiring.outbox.encoding.decode)
         if "relay" in roles:
-            events = self._messaging.events
-            firing.event_types = [
-                name for event in events for name in (event.event_type, *event.event_aliases)
-            ]
+            firing.event_types = list(self.event_names)
             firing.recurring = {
                 recurring_event.key_in(self.timers): recurring_event
                 for recurring_event in self.recurring.values()

@@ -8,7 +8,7 @@ lock, violates the unique key, and starts again without the events that the firs
 import datetime as dt
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TypedDict, cast
+from typing import cast
 
 import attrs
 import sqlalchemy as sa
@@ -19,9 +19,10 @@ from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names, time_text
+from pragmatic_ddd_sqlalchemy.durable.deduplication import Deduplicator
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryMessage, QueueKey
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, hashed_key
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.rows import row_of
 
@@ -30,12 +31,6 @@ _logger = logging.getLogger(__name__)
 # Below the length at which a batch is split, which would encode it again.
 _CHUNK_CHARACTERS = 200_000
 _ROW_CHARACTERS = 700
-
-
-class _StoredDelivery(TypedDict):
-    message_id: str
-    consumer_group: str
-    subscriber: str
 
 
 class _QueueTail(QueueKey):
@@ -71,11 +66,11 @@ class _NewDelivery(DeliveryMessage):
 class Appender:
     """Inserts deliveries in the caller's transaction."""
 
-    def __init__(self, tables: DurableTables) -> None:
+    def __init__(self, tables: DurableTables, deduplicator: Deduplicator) -> None:
         self._table = tables.deliveries
         queues = BatchSql(tables.queues)
         deliveries = BatchSql(tables.deliveries)
-        self._stored = deliveries.select(_StoredDelivery, by="message_id", index=MESSAGE_INDEX)
+        self._deduplicator = deduplicator
         self._reserve = queues.insert(" ".join(column_names(_NewQueue)), or_add_to="tail")
         self._tails = queues.select(_QueueTail, by="queue_key")
         self._insert = deliveries.insert(" ".join(column_names(_NewDelivery)))
@@ -104,33 +99,27 @@ class Appender:
         registered: Mapping[str, Sequence[Registration]],
     ) -> Iterator[_NewDelivery]:
         columns = [_columns_of(connection, event.message) for event in events]
-        stored: dict[str, set[str]] = {}
-        ids = [{"message_id": event.message.message_id} for event in events]
-        for found in self._stored.fetch(connection, ids):
-            if found["consumer_group"] == group.name:
-                stored.setdefault(found["message_id"], set()).add(found["subscriber"])
+        known = self._deduplicator.read(connection, group.name, [event.message for event in events])
         now = time_text(connection, group.now)
         for index, (event, values) in enumerate(zip(events, columns, strict=True)):
-            message = event.message
             addressee = event.addressee
-            is_repeated = message.message_id in stored and addressee.subscriber is None
-            known = stored.setdefault(message.message_id, set())
+            registrations = _addressed(registered[event.message.event_type], addressee)
             # Distinct times make claims follow the order of arrival.
             arrived_at = group.now - dt.timedelta(microseconds=len(events) - index)
-            for registration in _addressed(registered[message.event_type], addressee):
+            for registration, message, is_repeated in known.recipients(
+                event.message, registrations
+            ):
                 subscriber = registration.subscriber
                 key = _queue_key(group.name, registration, message)
-                if subscriber in known or (
-                    is_repeated and self._is_overtaken(connection, key, message, subscriber)
-                ):
+                may_be_late = is_repeated and addressee.subscriber is None
+                if may_be_late and self._is_overtaken(connection, key, message, subscriber):
                     continue
-                known.add(subscriber)
                 # The broker has already delayed a copy from before the switch to durable=True.
                 has_waited = addressee.consumer_group and addressee.subscriber == subscriber
                 is_delayed = registration.delay and not has_waited
                 due_at = group.now + registration.delay if is_delayed else arrived_at
                 yield {
-                    **values,
+                    **(values if message is event.message else _columns_of(connection, message)),
                     "consumer_group": group.name,
                     "subscriber": subscriber,
                     "topic": event.topic,
@@ -149,7 +138,7 @@ class Appender:
     def _is_overtaken(
         self, connection: sa.Connection, key: str, message: OutboxMessage, subscriber: str
     ) -> bool:
-        """Return whether a new subscriber already has a later event than this redelivered one."""
+        """Return whether a subscriber already has a later event than this repeated one."""
         if message.aggregate_version is None:
             return False
         columns = self._table.c
@@ -159,8 +148,8 @@ class Appender:
         if connection.execute(query).first() is None:
             return False
         _logger.warning(
-            "event %s first arrived before subscriber %r existed, which already has later events "
-            "of its aggregate; this copy is ignored",
+            "event %s has been sent again, and is withheld from subscriber %r, which already has "
+            "later events of its aggregate",
             message.message_id,
             subscriber,
         )

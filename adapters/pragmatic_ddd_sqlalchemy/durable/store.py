@@ -26,9 +26,10 @@ from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows
 from pragmatic_ddd_sqlalchemy.durable.appending import Appender
 from pragmatic_ddd_sqlalchemy.durable.claims import Claimer
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
+from pragmatic_ddd_sqlalchemy.durable.deduplication import Deduplicator
 from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
-from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
+from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows, key_of
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
@@ -45,7 +46,17 @@ _PENDING = (DeliveryStatus.PENDING.value, DeliveryStatus.RETRYING.value)
 
 
 class SqlAlchemyDeliveryStore:
-    """The deliveries of one consumer group. Thread-safe."""
+    """The deliveries of one consumer group. Thread-safe.
+
+    Args:
+        transactions: Runs its transactions.
+        tables: The tables.
+        group: The consumer group.
+        lease: The duration of a claim.
+        clock: Maps the database time to the time in use.
+        event_names: For each name and alias that this process knows, all names of that event.
+        outbox: The table from which all events come, if there is no broker.
+    """
 
     def __init__(
         self,
@@ -55,14 +66,20 @@ class SqlAlchemyDeliveryStore:
         lease: dt.timedelta,
         *,
         clock: Clock = database_clock,
+        event_names: Mapping[str, Collection[str]] | None = None,
+        outbox: sa.Table | None = None,
     ) -> None:
+        self.group = group
+        self._declared: dict[tuple[str, str], Registration] = {}
         self._transactions = transactions
         self._tables = tables
         self._lease = lease
         self._outages = Outages()
         self._subscriptions = SubscriptionRows(tables.subscriptions, group, clock)
         self._queues = QueueRows(tables)
-        self._appender = Appender(tables)
+        self._appender = Appender(
+            tables, Deduplicator(tables.deliveries, event_names or {}, outbox)
+        )
         self._claimer = Claimer(tables, self._subscriptions, self._queues, lease, self._outages)
         self._delete = BatchSql(tables.deliveries).delete()
 
@@ -70,6 +87,8 @@ class SqlAlchemyDeliveryStore:
         self._write(
             lambda connection, group: self._subscriptions.register(connection, group, registrations)
         )
+        declared = {key_of(registration): registration for registration in registrations}
+        self._declared = self._declared | declared  # a new dict, because other threads read it
 
     def heartbeat(
         self, registrations: Sequence[Registration]
@@ -81,18 +100,17 @@ class SqlAlchemyDeliveryStore:
         )
 
     def event_types(self) -> Collection[str]:
-        return self._read(lambda _, group: {row["event_type"] for row in group.rows})
+        stored = self._read(lambda _, group: {row["event_type"] for row in group.rows})
+        return stored | {event_type for _, event_type in self._declared}
 
     def store(self, events: Sequence[ReceivedEvent]) -> Mapping[str, Collection[str]]:
-        return self._write(
-            lambda connection, group: self._appender.append(connection, group, events)
-        )
+        return self._write(lambda connection, group: self._append(connection, group, events))
 
     def store_in(
         self, connection: sa.Connection, events: Sequence[ReceivedEvent]
     ) -> Mapping[str, Collection[str]]:
         """Like ``store``, but in the transaction that fires their timers."""
-        return self._appender.append(connection, self._subscriptions.read(connection), events)
+        return self._append(connection, self._subscriptions.read(connection), events)
 
     def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:
         def claim(connection: sa.Connection) -> list[Claim]:
@@ -182,6 +200,13 @@ class SqlAlchemyDeliveryStore:
             return len(rows)
 
         return self._write(purge)
+
+    def _append(
+        self, connection: sa.Connection, group: Group, events: Sequence[ReceivedEvent]
+    ) -> Mapping[str, Collection[str]]:
+        # An event without a subscription is acknowledged and dropped.
+        group = self._subscriptions.restore(connection, group, self._declared.values())
+        return self._appender.append(connection, group, events)
 
     def _refund_attempts(self, queues: Sequence[ClaimedQueue]) -> None:
         """Do not count failures during an outage: a handler may have used a session of its own."""

@@ -2,18 +2,22 @@
 
 import datetime as dt
 import json
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, database_time
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.rows import SubscriptionRow
 from pragmatic_ddd_sqlalchemy.rows import utc
+
+_logger = logging.getLogger(__name__)
 
 _MILLISECOND = dt.timedelta(milliseconds=1)
 _READ = """
@@ -55,6 +59,11 @@ class Group:
     def subscribers(self) -> list[str]:
         """The subscribers' names, in alphabetical order."""
         return sorted({row["subscriber"] for row in self.rows})
+
+    def missing(self, registrations: Iterable[Registration]) -> list[Registration]:
+        """Return the registrations that have no row."""
+        keys = {(row["subscriber"], row["event_type"]) for row in self.rows}
+        return [registration for registration in registrations if key_of(registration) not in keys]
 
     def dependents(self) -> dict[str, set[str]]:
         """Return the subscribers that wait for each subscriber, for any event."""
@@ -130,6 +139,32 @@ class SubscriptionRows:
             elif any(row.get(name) != value for name, value in options.items()):
                 self._update(connection, self._has_key([key_of(registration)]), options)
 
+    def restore(
+        self, connection: sa.Connection, group: Group, registrations: Iterable[Registration]
+    ) -> Group:
+        """Register the missing subscriptions again, and return the group with them.
+
+        Raises:
+            OutboxStoreError: The connection cannot see them, so their events would be dropped.
+        """
+        if not (missing := group.missing(registrations)):
+            return group
+        self.register(connection, group, missing)
+        restored = self.read(connection)
+        names = ", ".join(sorted({repr(registration.subscriber) for registration in missing}))
+        if restored.missing(missing):
+            raise OutboxStoreError(
+                f"the subscriptions of {names} are hidden in {self._table.fullname}, for example "
+                "by row-level security: run pragmatic-ddd doctor"
+            )
+        _logger.warning(
+            "the subscriptions of %s were missing from group %s, and are registered again because "
+            "this process declares them",
+            names,
+            group.name,
+        )
+        return restored
+
     def heartbeat(
         self, connection: sa.Connection, group: Group, registrations: Sequence[Registration]
     ) -> dict[tuple[str, str], dt.timedelta]:
@@ -138,11 +173,7 @@ class SubscriptionRows:
             (row["subscriber"], row["event_type"]): group.now - utc(row["served_at"])
             for row in group.rows
         }
-        self.register(
-            connection,
-            group,
-            [registration for registration in registrations if key_of(registration) not in ages],
-        )
+        self.restore(connection, group, registrations)
         own = set(map(key_of, registrations))
         self._update(connection, self._has_key(sorted(own)), {"served_at": group.now})
         return {key: age for key, age in ages.items() if key not in own}

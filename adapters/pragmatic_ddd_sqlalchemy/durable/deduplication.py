@@ -1,0 +1,216 @@
+"""Decides which subscribers still need a received event.
+
+A subscriber has one delivery per message id. Different events can share an id, as the broadcasts of
+one domain event do. The later one is then stored under an id that is derived from its own id, type
+and aggregate, so that its duplicates are dropped too.
+"""
+
+import enum
+import logging
+import uuid
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple, TypedDict
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.periodic import Reminder
+from pragmatic_ddd.ports.deliveries import Registration
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql
+from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX
+
+_logger = logging.getLogger(__name__)
+
+ORIGINAL_ID_HEADER = "original-event-id"
+
+# Part of the stored format: another value would make duplicates look new.
+_DERIVED_ID_NAMESPACE = uuid.UUID("5d0c1f0e-7a43-4b6e-9c55-2f1de8a6b7c4")
+
+
+class Recipient(NamedTuple):
+    """A subscriber that lacks an event.
+
+    Attributes:
+        registration: Its subscription.
+        message: The message to store for it.
+        is_repeated: Whether the event has reached the group before.
+    """
+
+    registration: Registration
+    message: OutboxMessage
+    is_repeated: bool
+
+
+class _StoredEvent(TypedDict):
+    message_id: str
+    consumer_group: str
+    subscriber: str
+    event_type: str
+    aggregate_type: str
+    aggregate_id: str
+
+
+class _Match(enum.Enum):
+    SAME = enum.auto()
+    DIFFERENT = enum.auto()
+    UNCERTAIN = enum.auto()
+
+
+class Deduplicator:
+    """Reads what a group has stored. Thread-safe.
+
+    Attributes:
+        event_names: For each name and alias that this process knows, all names of that event.
+        reminder: Limits the warnings about events that were stored under a derived id.
+    """
+
+    def __init__(
+        self,
+        deliveries: sa.Table,
+        event_names: Mapping[str, Collection[str]],
+        outbox: sa.Table | None,
+    ) -> None:
+        self.event_names = event_names
+        self.reminder = Reminder()
+        self.stored = BatchSql(deliveries).select(
+            _StoredEvent, by="message_id", index=MESSAGE_INDEX
+        )
+        self._resent = None
+        if outbox is not None:
+            # A row that is being sent has a receipt only if it has been sent before.
+            self._resent = sa.select(outbox.c.message_id).where(
+                outbox.c.message_id.in_(sa.bindparam("ids")), outbox.c.receipt.is_not(None)
+            )
+
+    def read(
+        self, connection: sa.Connection, group: str, messages: Sequence[OutboxMessage]
+    ) -> "KnownEvents":
+        """Return what is stored under the ids of a batch."""
+        known = KnownEvents(self, connection, group)
+        known.load(message.message_id for message in messages)
+        versioned = [message.message_id for message in messages if message.aggregate_version]
+        if self._resent is not None and versioned:
+            known.resent.update(connection.scalars(self._resent, {"ids": versioned}))
+        return known
+
+
+@attrs.define(eq=False)
+class KnownEvents:
+    """The events under the ids of one batch, including the batch's own earlier events.
+
+    Attributes:
+        resent: The ids that an outbox without a broker is sending again.
+    """
+
+    _deduplicator: Deduplicator
+    _connection: sa.Connection
+    _group: str
+    resent: set[str] = attrs.field(factory=set, init=False)
+    # By message id and subscriber.
+    _events: dict[str, dict[str, _StoredEvent]] = attrs.field(
+        factory=lambda: defaultdict(dict), init=False
+    )
+
+    def load(self, message_ids: Iterable[str]) -> None:
+        """Read the group's deliveries with these ids."""
+        keys = [{"message_id": message_id} for message_id in message_ids]
+        for row in self._deduplicator.stored.fetch(self._connection, keys):
+            if row["consumer_group"] == self._group:
+                self._events[row["message_id"]][row["subscriber"]] = row
+
+    def recipients(
+        self, message: OutboxMessage, registrations: Sequence[Registration]
+    ) -> Iterator[Recipient]:
+        """Yield the subscribers that do not have this event, and note that they now do."""
+        stored = self._events[message.message_id]
+        matches = {name: self._compare(message, event) for name, event in stored.items()}
+        served = {name for name, match in matches.items() if match is not _Match.DIFFERENT}
+        colliding = _with_dependencies(matches.keys() - served, registrations)
+        if colliding:
+            served |= self._served_under_derived_id(message)
+        is_repeated = bool(served) or message.message_id in self.resent
+        for registration in registrations:
+            subscriber = registration.subscriber
+            if matches.get(subscriber) is _Match.UNCERTAIN:
+                _report(message, stored[subscriber], "is dropped as a duplicate under another name")
+            if subscriber in served:
+                continue
+            copy = _under_derived_id(message) if subscriber in colliding else message
+            if subscriber in matches and self._deduplicator.reminder.take():
+                _report(message, stored[subscriber], f"is handled as event {copy.message_id}")
+            self._add(copy, subscriber)
+            yield Recipient(registration, copy, is_repeated)
+
+    def _compare(self, message: OutboxMessage, stored: _StoredEvent) -> _Match:
+        names = self._deduplicator.event_names
+        is_same_type = stored["event_type"] in self._names_of(message)
+        if not is_same_type and message.event_type in names and stored["event_type"] in names:
+            return _Match.DIFFERENT
+        # A copy that is published without an outbox has no aggregate type, and may name only one
+        # part of a composite key.
+        is_comparable = bool(message.aggregate_type) == bool(stored["aggregate_type"])
+        if message.aggregate_id != stored["aggregate_id"]:
+            return _Match.DIFFERENT if is_comparable else _Match.UNCERTAIN
+        is_renamed = is_comparable and message.aggregate_type != stored["aggregate_type"]
+        # A name that this process does not know may be an alias in another release.
+        return _Match.SAME if is_same_type and not is_renamed else _Match.UNCERTAIN
+
+    def _served_under_derived_id(self, message: OutboxMessage) -> set[str]:
+        derived_ids = [_derived_id(message, name) for name in self._names_of(message)]
+        self.load(derived_ids)
+        return {subscriber for derived_id in derived_ids for subscriber in self._events[derived_id]}
+
+    def _names_of(self, message: OutboxMessage) -> Collection[str]:
+        return self._deduplicator.event_names.get(message.event_type, (message.event_type,))
+
+    def _add(self, message: OutboxMessage, subscriber: str) -> None:
+        self._events[message.message_id][subscriber] = {
+            "message_id": message.message_id,
+            "consumer_group": self._group,
+            "subscriber": subscriber,
+            "event_type": message.event_type,
+            "aggregate_type": message.aggregate_type,
+            "aggregate_id": message.aggregate_id,
+        }
+
+
+def _with_dependencies(subscribers: set[str], registrations: Sequence[Registration]) -> set[str]:
+    """Add the subscribers that must use the same id, because ``depends_on`` matches by id."""
+    if not subscribers:
+        return subscribers
+    linked = subscribers & {registration.subscriber for registration in registrations}
+    for _ in registrations:  # each pass adds at least one level
+        for registration in registrations:
+            names = {registration.subscriber, *registration.depends_on}
+            if not linked.isdisjoint(names):
+                linked |= names
+    return linked
+
+
+def _derived_id(message: OutboxMessage, event_name: str) -> str:
+    identity = f"{message.message_id}\0{event_name}\0{message.aggregate_id}"
+    return str(uuid.uuid5(_DERIVED_ID_NAMESPACE, identity))
+
+
+def _under_derived_id(message: OutboxMessage) -> OutboxMessage:
+    return attrs.evolve(
+        message,
+        message_id=_derived_id(message, message.event_type),
+        headers={**message.headers, ORIGINAL_ID_HEADER: message.message_id},
+    )
+
+
+def _report(message: OutboxMessage, stored: _StoredEvent, outcome: str) -> None:
+    _logger.warning(
+        "subscriber %r: %s of aggregate %r has the same id, %r, as the earlier %s of aggregate %r, "
+        "and %s. Senders should give each event its own id",
+        stored["subscriber"],
+        message.event_type,
+        f"{message.aggregate_type} {message.aggregate_id}".strip(),
+        message.message_id,
+        stored["event_type"],
+        f"{stored['aggregate_type']} {stored['aggregate_id']}".strip(),
+        outcome,
+    )
