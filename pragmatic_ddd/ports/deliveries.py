@@ -83,6 +83,11 @@ class ClaimedDelivery:
     takeovers: int = 0
     has_crashed: bool = False
 
+    @property
+    def is_suspect(self) -> bool:
+        """Whether it was taken over more than once, and may be what crashes its processes."""
+        return self.takeovers > 1
+
 
 @attrs.frozen(kw_only=True)
 class DeliveryResult:
@@ -248,6 +253,12 @@ class IDeliveryStore(Protocol):
     @abstractmethod
     def release(self, queues: Sequence[ClaimedQueue]) -> Sequence[ClaimedQueue]:
         """Record progress, end the claims and wake dependents. Return the queues to pass again."""
+
+    def abandon(self, queues: Sequence[ClaimedQueue]) -> None:
+        """Record that these leases will expire because of a shutdown, and not of a crash.
+
+        By default, it does nothing.
+        """
 
     @abstractmethod
     def mark_started(self, delivery: ClaimedDelivery) -> bool:

@@ -4,8 +4,8 @@ A claim reads only due queues and their first deliveries, so its cost does not d
 or on the deliveries behind dead letters.
 
 An expired lease does not show which delivery was running, so it uses no attempt. Recovery counts a
-takeover for each claimed delivery, which fences the previous owner. The next owner handles those
-one at a time and records each start, so that another crash is attributed to the right one.
+takeover for each claimed delivery, which fences the previous owner. It keeps a recorded start, as
+the evidence of a crash, unless an outage or a shutdown explains the expiry.
 """
 
 import datetime as dt
@@ -28,7 +28,7 @@ from pragmatic_ddd.ports.deliveries import (
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
-from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.durable.queues import SHUTDOWN_TOKEN, QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     ClaimRow,
     DeliveryReference,
@@ -228,11 +228,16 @@ class Claimer:
         # A second handler would only wait for the locks of the first, and occupy a worker.
         running = {row["queue_key"] for row in found if row["id"] not in locked}
         had_outage = self._outages.occurred_within(2 * self._lease.total_seconds())
+        excused = {
+            queue["queue_key"]
+            for queue in queues
+            if had_outage or queue["claim_token"] == SHUTDOWN_TOKEN
+        }
         changes = [
             {
                 "id": row["id"],
                 "takeovers": row["takeovers"] + 1,
-                "is_started": 0 if had_outage else row["is_started"],
+                "is_started": 0 if row["queue_key"] in excused else row["is_started"],
             }
             for row in locked.values()
             if row["queue_key"] not in running

@@ -45,6 +45,9 @@ from pragmatic_ddd_sqlalchemy.rows import as_json, truncated, utc
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 MAX_TRACEBACK_LENGTH = 20_000
+# Replaces the claim token of a process that has shut down during a handler. It is in the queue's
+# row, because the handler's transaction may have locked the delivery.
+SHUTDOWN_TOKEN = "shutdown"  # noqa: S105  # not a secret
 _MAX_GAP_DISTANCE = 10_000
 
 _FIRST = """
@@ -92,6 +95,7 @@ class QueueRows:
         self._find = queues.select(QueueKey, by="queue_key")
         self._reschedule = queues.update("head event_type due_at claimed claim_token")
         self._postpone = queues.update("due_at")
+        self._set_token = queues.update("claim_token")
         self._delete = queues.delete()
         self._heads = deliveries.select(_Head, by="queue_key seq", index=QUEUE_INDEX)
         self._first = deliveries.query(_FIRST, QUEUE_INDEX)
@@ -195,6 +199,19 @@ class QueueRows:
         holds = {claim: _holds(claim, locked) for claim in claims if claim.key not in busy}
         self.postpone(connection, {claim.key: until for claim in holds if holds[claim]})
         return holds
+
+    def abandon(
+        self, connection: sa.Connection, claims: Sequence[ClaimedQueue]
+    ) -> list[ClaimedQueue]:
+        """See ``IDeliveryStore.abandon``. Return the claims whose queues are locked."""
+        locked, busy = self.lock(connection, {claim.key for claim in claims})
+        rows = [
+            {"queue_key": claim.key, "claim_token": SHUTDOWN_TOKEN}
+            for claim in claims
+            if _holds(claim, locked)
+        ]
+        self._set_token.execute(connection, rows)
+        return [claim for claim in claims if claim.key in busy]
 
     def release(
         self, connection: sa.Connection, group: Group, claims: Sequence[ClaimedQueue]

@@ -1,6 +1,7 @@
 """The SQLAlchemy implementation of ``IDeliveryStore``."""
 
 import datetime as dt
+import functools
 import logging
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -35,6 +36,7 @@ from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+from pragmatic_ddd_sqlalchemy.transactions import back_off
 
 T = TypeVar("T")
 
@@ -42,6 +44,7 @@ _logger = logging.getLogger(__name__)
 
 _BACKOFF_SECONDS = 2.0  # the longest time between two calls during an outage
 _MAX_DUPLICATE_RETRIES = 10
+_MAX_LOCK_ATTEMPTS = 5
 _PENDING = (DeliveryStatus.PENDING.value, DeliveryStatus.RETRYING.value)
 
 
@@ -148,6 +151,15 @@ class SqlAlchemyDeliveryStore:
 
         with self._outages.watching():
             return self._write(release)
+
+    def abandon(self, queues: Sequence[ClaimedQueue]) -> None:
+        for attempt in range(1, _MAX_LOCK_ATTEMPTS + 1):
+            queues = self._transactions.write(
+                functools.partial(self._queues.abandon, claims=queues)
+            )
+            if not queues:
+                return
+            back_off(attempt)
 
     def mark_started(self, delivery: ClaimedDelivery) -> bool:
         return self._transactions.write(

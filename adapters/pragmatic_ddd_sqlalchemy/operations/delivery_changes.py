@@ -16,7 +16,7 @@ from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.firing import EARLY_EVENT
-from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.durable.queues import SHUTDOWN_TOKEN, QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryReference,
     QueueKey,
@@ -203,6 +203,8 @@ class DeliveryChanges:
             if len(locked := self._lock.fetch(connection, found)) == len(found):
                 fenced = [{"id": row["id"], "takeovers": row["takeovers"] + 1} for row in locked]
                 self._sql.update("takeovers").execute(connection, fenced)
+                if queue["claim_token"] == SHUTDOWN_TOKEN:
+                    self._set(connection, locked, is_started=0)
                 queue["claimed"] = 0
                 queue["claim_token"] = None
 

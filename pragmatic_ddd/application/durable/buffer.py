@@ -167,8 +167,8 @@ class ClaimBuffer:
             is_same = (
                 handlers[delivery.message.event_type] is handler and delivery.topic == first.topic
             )
-            is_suspect = delivery.takeovers or delivery.failures
-            return is_same and not is_suspect and handler.batch_key(delivery.message) == key
+            runs_alone = delivery.takeovers or delivery.failures
+            return is_same and not runs_alone and handler.batch_key(delivery.message) == key
 
         runs = []
         passed = []

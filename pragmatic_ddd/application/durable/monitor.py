@@ -80,7 +80,7 @@ class DeliveryMonitor:
         """Return the state. One bad event must not stop traffic, so only an outage is not ready."""
         if not self.scheduler.is_alive:
             return ComponentHealth.not_live("the scheduler has stopped; see the log")
-        if (since := self.scheduler.failing_since) is not None:
+        if (since := self.scheduler.waiting_since) is not None:
             seconds = time.monotonic() - since
             return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
         counts = {
@@ -140,7 +140,7 @@ class DeliveryMonitor:
                 self.slow_after.total_seconds(),
             )
         stalls = {
-            StallReason.DATABASE: self.scheduler.failing_since,
+            StallReason.DATABASE: self.scheduler.waiting_since,
             StallReason.SLOW_HANDLER: slow,
         }
         for reason, stall in stalls.items():

@@ -5,11 +5,14 @@
     failure                                     result         uses an attempt
     pause_on, an outage                         retry          no
     RetryLater, an unknown event version        retry          no
-    give_up_on, an undecodable event            dead letter    yes
+    give_up_on, an invalid payload              dead letter    yes
     any other exception, a repeated crash       retry policy   yes
 
 The first line applies to a whole batch. After any other failure, a batch is split in halves until
 the failing event is alone.
+
+A crash does not show which event has caused it. Events that were taken over twice are *suspects*: a
+process runs one at a time and records its start, and only a crash after that uses an attempt.
 """
 
 import contextlib
@@ -20,12 +23,14 @@ import logging
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import attrs
 
 from pragmatic_ddd.application.durable.config import Retry, RetryLater
+from pragmatic_ddd.application.durable.decoding import is_invalid_event, outage_behind
+from pragmatic_ddd.application.durable.handler_outages import HandlerOutages
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.consumption import is_unplaced
@@ -59,7 +64,7 @@ _logger = logging.getLogger(__name__)
 WAIT_BACKOFF = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(seconds=30))
 _MIN_RETRY_LATER = dt.timedelta(milliseconds=10)
 _MAX_PROBE_INTERVAL = dt.timedelta(minutes=1)
-_ISOLATION_WAIT_SECONDS = 10.0
+_ISOLATION_WAIT_SECONDS = 1.0
 
 _running: "contextvars.ContextVar[DeliveryProcessor | None]" = contextvars.ContextVar(
     "durable_processor", default=None
@@ -87,6 +92,7 @@ class DeliveryProcessor:
         metrics: Counts calls and failures.
         on_failure: Called with each failed delivery, once its queue has the result.
         delay: Returns a policy's delay after a number of failures. By default, it has jitter.
+        outages: The handlers that cannot reach the database.
     """
 
     store: IDeliveryStore
@@ -94,6 +100,7 @@ class DeliveryProcessor:
     metrics: IEventMetrics
     on_failure: Callable[[Item, Exception], None] = lambda *_: None
     delay: Callable[[Retry | Backoff, int], dt.timedelta] = _delay_with_jitter
+    outages: HandlerOutages = attrs.field(factory=HandlerOutages, init=False)
     _isolation: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     @property
@@ -109,9 +116,8 @@ class DeliveryProcessor:
         if first.delivery.has_crashed:
             crash = RuntimeError("the process crashed or lost its lease while handling this event")
             attempt.fail(first, crash, attempt.counted(first.delivery))
-        elif first.delivery.takeovers:
-            with self._isolated(subscriber, first.delivery):
-                attempt.run_after_takeover(first)
+        elif first.delivery.is_suspect:
+            self._run_suspect(attempt, first)
         else:
             attempt.run(batch)
         if first.queue.is_probe and not attempt.has_called and attempt.pause is None:
@@ -120,16 +126,19 @@ class DeliveryProcessor:
             self._set_probe(subscriber, attempt.pause, was_paused=first.queue.is_probe)
         return attempt.pause is not None
 
-    @contextlib.contextmanager
-    def _isolated(self, subscriber: DurableSubscriber, delivery: ClaimedDelivery) -> Iterator[None]:
+    def _run_suspect(self, attempt: "_Attempt", item: Item) -> None:
         """Keep suspects apart, so that the one that crashes does not use the others' attempts."""
         acquire = functools.partial(self._isolation.acquire, timeout=_ISOLATION_WAIT_SECONDS)
-        is_held = delivery.takeovers > 1 and subscriber.workers.blocking(acquire)
+        if not attempt.subscriber.workers.blocking(acquire):  # free the worker for other events
+            busy = RuntimeError(
+                "events that were interrupted twice run one at a time, and another one is running"
+            )
+            attempt.fail(item, busy, attempt.waiting(item.delivery))
+            return
         try:
-            yield
+            attempt.record_start_and_run(item)
         finally:
-            if is_held:
-                self._isolation.release()
+            self._isolation.release()
 
     def _set_probe(
         self, subscriber: DurableSubscriber, pause: DeliveryResult | None, *, was_paused: bool
@@ -157,12 +166,12 @@ class _Attempt:
     has_called: bool = False
     saga_key: str | None = None
 
-    def run_after_takeover(self, item: Item) -> None:
+    def record_start_and_run(self, item: Item) -> None:
         mark = functools.partial(self.processor.store.mark_started, item.delivery)
         try:
             is_held = self.subscriber.workers.blocking(mark)
         except OutboxStoreError as error:
-            self.fail(item, error, self._waiting(item.delivery))
+            self.fail(item, error, self.waiting(item.delivery))
             return
         queue = item.queue
         finished = item.queue.finished
@@ -173,7 +182,7 @@ class _Attempt:
         if queue.finished == finished and queue.result is None and not queue.unmarked:
             # Without a result, the next claim would take the recorded start for a crash.
             expired = ClaimLostError("the lease expired before the handler was called")
-            self.fail(item, expired, self._waiting(item.delivery))
+            self.fail(item, expired, self.waiting(item.delivery))
 
     def run(self, batch: Sequence[Item]) -> None:
         # Decoded for each call, because a failed one may have changed its events.
@@ -181,6 +190,7 @@ class _Attempt:
         if not events or self.pause is not None:
             return
         batch = list(events)
+        started_at = time.monotonic()
         try:
             is_marked = contextvars.Context().run(self._call, events)
         except BaseException as raised:
@@ -188,12 +198,18 @@ class _Attempt:
                 raise
             error = as_failure(raised)
         else:
+            if self.has_called:
+                self.processor.outages.clear(self.handler)
             self._finish(batch, is_marked=is_marked)
             return
         if self.handler.saga_key is not None:
             with contextlib.suppress(Exception):  # the call has then failed with the same error
                 self.saga_key = str(self.handler.saga_key(events[batch[0]]))
         self._handle_failure(batch, error)  # outside `except`, or later errors would chain to it
+        if isinstance(error, InboxUnavailableError) and (result := batch[0].queue.result):
+            self.processor.outages.record(self.handler, started_at, result.retry_in)
+        else:
+            self.processor.outages.clear(self.handler)
 
     def fail(self, item: Item, error: Exception, result: DeliveryResult) -> None:
         text = "".join(traceback.format_exception(error))
@@ -219,7 +235,8 @@ class _Attempt:
         delay = self.processor.delay(self.handler.retry, attempts)
         return attrs.evolve(_retrying(delay), counted=True)
 
-    def _waiting(self, delivery: ClaimedDelivery) -> DeliveryResult:
+    def waiting(self, delivery: ClaimedDelivery) -> DeliveryResult:
+        """Return the result of a failure that uses no attempt."""
         uncounted_failures = delivery.failures - delivery.attempts + 1
         return _retrying(self.processor.delay(WAIT_BACKOFF, uncounted_failures))
 
@@ -243,11 +260,18 @@ class _Attempt:
                 next_index[queue] = index + 1
             except Exception as error:  # noqa: BLE001  # recorded once it is first in its queue
                 if index == queue.finished:
-                    is_newer = isinstance(error, UnknownEventTypeError)
-                    self.fail(
-                        item, error, self._waiting(item.delivery) if is_newer else _DEAD_LETTER
-                    )
+                    self._handle_decoding_failure(item, error)
+                if self.pause is not None:
+                    break
         return events
+
+    def _handle_decoding_failure(self, item: Item, error: Exception) -> None:
+        if isinstance(error, UnknownEventTypeError):
+            self.fail(item, error, self.waiting(item.delivery))
+        elif is_invalid_event(error):
+            self.fail(item, error, _DEAD_LETTER)
+        else:  # a custom serializer may need another service, as a handler does
+            self._handle_failure([item], outage_behind(error) or error)
 
     def _call(self, events: dict[Item, DomainEvent]) -> bool:
         deliveries = [item.delivery for item in events]
@@ -317,7 +341,7 @@ class _Attempt:
             return None
         cause = error.__cause__ if isinstance(error, BroadcastSendError) else error
         if isinstance(cause, InboxUnavailableError | BrokerUnavailableError | ClaimLostError):
-            return self._waiting(delivery)
+            return self.waiting(delivery)
         if not retry.pauses(error):
             return None
         pause = _retrying(min(retry.first_delay, _MAX_PROBE_INTERVAL))

@@ -13,14 +13,14 @@ from pragmatic_ddd.application.durable.processing import WAIT_BACKOFF, DeliveryP
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
-from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd.errors import OutboxStoreError, PragmaticError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue, DeliveryResult, DeliveryStatus
 
 _logger = logging.getLogger(__name__)
 
 _BUSY_TICK_SECONDS = 0.25
-_REMINDER_SECONDS = 60.0
 _RELEASE_SECONDS = 3.0
 _RENEW_AT = 2 / 3  # of the lease remaining
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=2))
@@ -53,8 +53,9 @@ class DeliveryScheduler:
         self._woken: set[str] = set()
         self._to_release: list[ClaimedQueue] = []
         self._is_releasing = False
-        self._failures = self._locked_rounds = 0
-        self._log_at = 0.0
+        self._failures = 0
+        self._locked_rounds = 0
+        self._failure_reminder = Reminder()
         self._stop_at = math.inf
         self._wake_up = WakeUp()
         self._thread = JoinableThread("durable-scheduler", self._run)
@@ -63,6 +64,11 @@ class DeliveryScheduler:
     def is_alive(self) -> bool:
         """Whether the thread is running."""
         return self._thread.is_alive()
+
+    @property
+    def waiting_since(self) -> float | None:
+        """The monotonic time since which it or a handler has been unable to use the database."""
+        return self.failing_since or self._processor.outages.failing_since()
 
     def start(self) -> None:
         """Start the thread."""
@@ -121,8 +127,24 @@ class DeliveryScheduler:
                 item.queue.subscriber,
                 item.delivery.message.message_id,
             )
+        self._abandon_suspects()
         for buffer in self._buffers.values():
             buffer.subscriber.workers.close()
+
+    def _abandon_suspects(self) -> None:
+        """Keep the next owner from taking a recorded start for a crash."""
+        held = [queue for buffer in self._buffers.values() for queue in buffer.held()]
+        queues = [
+            queue
+            for queue in (*held, *self._to_release)
+            if any(delivery.is_suspect for delivery in queue.deliveries)
+        ]
+        if not queues:
+            return
+        try:
+            self._store.abandon(queues)
+        except OutboxStoreError as error:
+            _logger.warning("cannot record the shutdown, so it may use an attempt: %s", error)
 
     def _round(self) -> float:
         """Return the seconds until the next round. Never raises."""
@@ -137,7 +159,7 @@ class DeliveryScheduler:
         if self._failures:
             self.failing_since = None
             self._failures = 0
-            self._log_at = 0.0
+            self._failure_reminder.reset()
             _logger.info("durable subscribers have resumed")
         waits = [self._config.poll_interval.total_seconds()]
         if self._to_release:
@@ -237,8 +259,7 @@ class DeliveryScheduler:
         now = time.monotonic()
         self._failures += 1
         self.failing_since = self.failing_since or now
-        if now >= self._log_at:
-            self._log_at = now + _REMINDER_SECONDS
+        if self._failure_reminder.take():
             is_known = isinstance(error, PragmaticError)
             _logger.log(
                 logging.WARNING if getattr(error, "retryable", False) else logging.ERROR,

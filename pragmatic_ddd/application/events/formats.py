@@ -179,7 +179,7 @@ def decode_foreign(
         event = found.event
         addressee = Addressee(subscriber=found.subscriber, only_this=found.only_this)
         stored = wire.direct_message(event, serializer)
-    except (EventDeserializationError, MemoryError):
+    except (EventDeserializationError, MemoryError, OSError):  # a retry may cure the last two
         raise
     except Exception as error:
         problem = f"the decoder failed with {type(error).__name__}: {error}"
