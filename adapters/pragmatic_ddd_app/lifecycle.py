@@ -149,7 +149,9 @@ class Lifecycle:
             return not sources or (not is_busy and idle_at == before)
 
         relay = runtime.container.resolve(OutboxRelay)
-        return RelayApplication(relay=relay, lifecycles=lifecycles, is_idle=is_idle)
+        return RelayApplication(
+            relay=relay, lifecycles=lifecycles, is_idle=is_idle, purge=runtime.finish_purges
+        )
 
     def _launch(self, roles: frozenset[str], loop: asyncio.AbstractEventLoop | None) -> None:
         self.subscriptions.loop = loop

@@ -6,6 +6,7 @@ import functools
 import logging
 import os
 import time
+from collections.abc import Callable
 
 import punq
 
@@ -13,7 +14,7 @@ from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsHealth, IWaitsUntilIdle
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublisher, OutboxRelay
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app.cdc import confirmation_for, database_problem
 from pragmatic_ddd_app.durable.runtime import DurableRuntime
@@ -139,6 +140,17 @@ class Runtime:
         # In process, dependent and delayed subscribers run after their message is marked as sent.
         left = dt.timedelta(seconds=max(0, end - time.monotonic()))
         return not offers(self.manager, IWaitsUntilIdle) or bool(self.manager.wait_until_idle(left))
+
+    def finish_purges(self, is_stopped: Callable[[], bool]) -> None:
+        """Delete all old deliveries, saga instances and inbox rows that these roles purge."""
+        monitor = self.durable.monitor if self.durable and self.durable.consumes else None
+        for part in (monitor, self.timers, self.purge):
+            if part is None:
+                continue
+            try:
+                part.purge.finish(is_stopped)
+            except OutboxStoreError as error:  # as for the outbox, the events were still sent
+                _logger.warning("purging old rows failed, and the next run retries it: %s", error)
 
     def _is_idle(self) -> bool:
         scheduler = self.durable.scheduler if self.durable and self.durable.consumes else None

@@ -48,12 +48,17 @@ class RelayApplication:
             are started in order before the relay runs, and shut down in reverse after it stops.
         is_idle: With ``--once``, it is called whenever no message is due. Relaying continues until
             it returns true, so that background subscribers can finish and raise more events.
+        purge: With ``--once``, it is called last, to delete the old rows of other tables. Its
+            argument returns whether a signal has asked to stop. Added in 0.4.
     """
 
     relay: OutboxRelay = attrs.field(validator=of_type(OutboxRelay))
     lifecycles: Sequence[ILifecycle] = attrs.field(default=(), converter=_as_tuple)
     is_idle: Callable[[], bool] = attrs.field(
         default=lambda: True, validator=attrs.validators.is_callable()
+    )
+    purge: Callable[[Callable[[], bool]], None] = attrs.field(
+        default=lambda _: None, validator=attrs.validators.is_callable()
     )
 
     @lifecycles.validator

@@ -152,6 +152,7 @@ class RelayService:
             exit_code = self._drain()
         if self._signal is None:
             self.application.relay.run_maintenance()
+            self.application.purge(lambda: self._signal is not None)
         return exit_code
 
     def _drain(self) -> int:

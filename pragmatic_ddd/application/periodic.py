@@ -141,6 +141,11 @@ class Purge:
             return PURGE_INTERVAL
         return dt.timedelta(seconds=time.monotonic() - started)
 
+    def finish(self, is_stopped: Callable[[], bool]) -> None:
+        """Delete all old rows, for a process that is about to exit."""
+        while not is_stopped() and self.delete_batch(_PURGE_BATCH_SIZE):
+            pass
+
 
 @attrs.define(eq=False)
 class Reminder:
