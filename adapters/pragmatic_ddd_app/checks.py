@@ -223,8 +223,11 @@ class ApplicationChecks:
 
     def _timers(self) -> list[Problem]:
         timers = self.administration.timer_rows()
-        if self.subscriptions.durable is not None:
-            return self.database.read_if_permitted(timer_checks.overdue_timers, timers)
+        if (durable := self.subscriptions.durable) is not None:
+            problems = self.database.read_if_permitted(timer_checks.overdue_timers, timers)
+            for recurring in durable.recurring.values():
+                problems += [warning(problem, fix) for problem, fix in recurring.warnings()]
+            return problems
         if "relay" in self.roles:
             return self.database.read_if_permitted(timer_checks.abandoned_timers, timers)
         return []

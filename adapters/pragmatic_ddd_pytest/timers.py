@@ -14,6 +14,7 @@ from pragmatic_ddd_pytest.rows import RecordedRows, Transactions
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.timeout_holds import is_not_held
 from pragmatic_ddd_sqlalchemy.durable.timers import message_in
 from pragmatic_ddd_sqlalchemy.rows import utc
 
@@ -35,7 +36,7 @@ class ManualTimers:
 
     @contextlib.contextmanager
     def scoped_to(self, outbox: str) -> Iterator[None]:
-        """Store the rows under an outbox name that no process serves, and then delete them."""
+        """Store the rows under the name of the test's consumer group, and then delete them."""
         timers = self._setup.timers
         with timers.scoped(outbox=outbox, clock=self._clock, on_applied=self._shift):
             yield
@@ -57,12 +58,12 @@ class ManualTimers:
 
     def next_due(self) -> dt.datetime | None:
         """Return when the first timer fires."""
-        return next((utc(row["fire_at"]) for row in self._waiting(limit=1) if row["fire_at"]), None)
+        return next((utc(row["fire_at"]) for row in self._first() if row["fire_at"]), None)
 
     def fire(self, deliveries: SqlAlchemyDeliveryStore) -> None:
         """Fire the first timer, which must be due, and the due ones of its kind."""
         __tracebackhide__ = True
-        (first,) = self._waiting(limit=1)
+        (first,) = self._first()
         fire = self._setup.firing({"relay", "consume"}, deliveries).fire
         result = self._transactions.write(functools.partial(fire, kind=TimerKind(first["kind"])))
         failed = result.failed if result else [first["message_id"]]
@@ -76,6 +77,11 @@ class ManualTimers:
                 f"timer {row['name']!r} of {row['aggregate_type']} {row['aggregate_id']!r} cannot "
                 f"fire: {reason}"
             )
+
+    def _first(self) -> list[TimerRow]:
+        """Return the first timer that waits only for its time, if there is one."""
+        timers = self._setup.timers
+        return self._waiting(is_not_held(timers, group=timers.outbox), limit=1)
 
     def _waiting(self, *where: sa.ColumnElement[bool], limit: int | None = None) -> list[TimerRow]:
         if not self._is_used:

@@ -19,6 +19,7 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_sqlalchemy.durable.firing import TimerFiring
 from pragmatic_ddd_sqlalchemy.durable.saga_handler import SagaHandler
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.timeout_holds import TimeoutHolds
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.rows import checked_text
 
@@ -38,7 +39,9 @@ class DurableSetup:
         self.tables = timers.tables
         self._wiring = wiring
         self.recurring: dict[str, RecurringEvent] = {}
-        self._messaging = messaging = wiring.messaging
+        self._sagas: dict[str, SagaHandler] = {}
+        messaging = wiring.messaging
+        self._messaging = messaging
         if messaging.is_custom and not offers(messaging.inspected, IStoresMessages):
             problem = (
                 f"durable=True does not support {type(messaging.inspected).__name__}: omit "
@@ -96,6 +99,7 @@ class DurableSetup:
         for subscription in found:
             subscription.check()
         self.timers.timeouts.setdefault(declared.saga.aggregate_name, handler.steps)
+        self._sagas.setdefault(declared.saga.aggregate_name, handler)
         return found
 
     def add_recurring(
@@ -129,6 +133,9 @@ class DurableSetup:
         if "consume" in roles and deliveries is not None:
             firing.sagas = list(self.timers.timeouts)
             firing.deliveries = deliveries
+            firing.holds = TimeoutHolds(
+                timers=self.timers, group=deliveries.group, sagas=self._sagas, decode=firing.decode
+            )
         return firing
 
     def registrations(self, subscriptions: Sequence[Subscription]) -> list[Registration]:

@@ -1,11 +1,11 @@
 """The thread that fires timers, reports overdue ones, and purges saga instances."""
 
 import datetime as dt
-import functools
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
+import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.config import DurableConfig
@@ -23,6 +23,7 @@ from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd.ports.timers import SagaBacklog, TimerBacklog, TimerKind
 from pragmatic_ddd_sqlalchemy.durable.firing import TimerFiring
+from pragmatic_ddd_sqlalchemy.durable.timeout_holds import TimeoutHolds, UnfinishedEvents
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.operations.timer_checks import OVERDUE_AFTER
 
@@ -32,6 +33,9 @@ _CATCH_UP_PERIOD = dt.timedelta(minutes=1)
 _LOCKED_DELAY = dt.timedelta(milliseconds=100)
 _FIRING_RETRY_DELAY = dt.timedelta(seconds=1)
 _MAINTENANCE_RETRY_DELAY = dt.timedelta(seconds=10)
+_SCAN_SLICE_SECONDS = 0.2
+_SCAN_REST = 4  # times the duration of a scan, which grows with the backlog
+_MAX_SCAN_REST_SECONDS = 10.0
 _SHUTDOWN_TIMEOUT = dt.timedelta(seconds=5)
 
 
@@ -58,6 +62,7 @@ class TimerLoop:
         self._config = config
         self._metrics = metrics
         self._on_fired = on_fired
+        self._scans = _PacedScans(firing.holds, transactions) if firing.holds else None
         self._backlog = TimerBacklog()
         self._failing_since: float | None = None
         self._created_at = time.monotonic()
@@ -123,21 +128,28 @@ class TimerLoop:
     def _fire(self) -> dt.timedelta:
         waits = [self._config.poll_interval]
         for kind, due_in in self._next_due(self._config.poll_interval).items():
-            if due_in > dt.timedelta():
-                waits.append(due_in)
-                continue
-            if kind in (TimerKind.TIMEOUT, TimerKind.EARLY) and self._is_catching_up():
-                waits.append(_FIRING_RETRY_DELAY / 2)
-                continue
-            self.activity = object()
-            result = self._transactions.write(functools.partial(self._firing.fire, kind=kind))
-            waits.append(dt.timedelta() if result else _LOCKED_DELAY)
-            if result.fired:
-                self._on_fired(kind)
-            for timer in result.fired:
-                report_timer_fired(self._metrics, kind, timer.event_type, timer.lateness)
+            waits.append(due_in if due_in > dt.timedelta() else self._fire_batch(kind))
         self._failing_since = None
         return min(waits)
+
+    def _fire_batch(self, kind: TimerKind) -> dt.timedelta:
+        """Return the delay until the next batch of this kind."""
+        if kind in (TimerKind.TIMEOUT, TimerKind.EARLY) and self._is_catching_up():
+            return _FIRING_RETRY_DELAY / 2
+        unfinished = None
+        if kind is TimerKind.TIMEOUT and self._scans is not None:
+            unfinished = self._scans.latest()
+            if unfinished is None:
+                return dt.timedelta()
+        self.activity = object()
+        result = self._transactions.write(
+            lambda connection: self._firing.fire(connection, kind, unfinished)
+        )
+        if result.fired:
+            self._on_fired(kind)
+        for timer in result.fired:
+            report_timer_fired(self._metrics, kind, timer.event_type, timer.lateness)
+        return dt.timedelta() if result else _LOCKED_DELAY
 
     def _is_catching_up(self) -> bool:
         """Return whether a relay has events from before its start, which may have been in time."""
@@ -162,7 +174,8 @@ class TimerLoop:
         if self._backlog.oldest_overdue_age >= OVERDUE_AFTER and self._overdue_reminder.take():
             _logger.warning(
                 "%d timer(s) are overdue by up to %.0f s. A timer waits for a process that knows "
-                "its event, saga or recurring event: run pragmatic-ddd doctor",
+                "its event, saga or recurring event, and a timeout also for its saga's earlier "
+                "events: run pragmatic-ddd doctor",
                 self._backlog.overdue,
                 self._backlog.oldest_overdue_age.total_seconds(),
             )
@@ -190,3 +203,34 @@ class TimerLoop:
                 limit=limit,
             )
         )
+
+
+@attrs.define(eq=False)
+class _PacedScans:
+    """Keeps the scans of a large backlog from delaying other timers, and from taking most CPU."""
+
+    holds: TimeoutHolds
+    transactions: ITransactions
+    _running: Iterator[UnfinishedEvents | None] | None = None
+    _seconds_used: float = 0.0
+    _result: UnfinishedEvents | None = None
+    _repeat_at: float = 0.0
+
+    def latest(self) -> UnfinishedEvents | None:
+        """Return a recent result, or ``None`` if the scan needs another call."""
+        started = time.monotonic()
+        if started < self._repeat_at:
+            return self._result
+        scan = self._running or self.holds.scan(self.transactions.read)
+        self._running = None  # after an error, the next call begins a new scan
+        self._result = next(scan)
+        while self._result is None and time.monotonic() < started + _SCAN_SLICE_SECONDS:
+            self._result = next(scan)
+        self._seconds_used += time.monotonic() - started
+        if self._result is None:
+            self._running = scan
+        else:
+            rest = min(self._seconds_used * _SCAN_REST, _MAX_SCAN_REST_SECONDS)
+            self._repeat_at = time.monotonic() + rest
+            self._seconds_used = 0.0
+        return self._result

@@ -7,6 +7,7 @@ another release or service, and are reported as overdue if none takes them.
 import datetime as dt
 import itertools
 import logging
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
@@ -19,10 +20,15 @@ from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerKind
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, time_text
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.tables import TIMER_INDEX
+from pragmatic_ddd_sqlalchemy.durable.timeout_holds import (
+    TimeoutHolds,
+    UnfinishedEvents,
+    is_not_held,
+)
 from pragmatic_ddd_sqlalchemy.durable.timers import (
     MAX_RETRY_DELAY,
     TimerRows,
@@ -41,6 +47,8 @@ EARLY_EVENT = "pragmatic-ddd.early-event"
 
 _BATCH_SIZE = 500
 _BATCH_CHARACTERS = 4_000_000
+# For decoding, and again for storing. A batch that outlasted its transaction would never commit.
+_BUDGET_SECONDS = 1.5
 _MIN_RETRY_DELAY = dt.timedelta(seconds=1)
 
 
@@ -65,17 +73,24 @@ class FiringResult:
     Attributes:
         fired: The timers whose events it has stored.
         failed: The ids of those that it has postponed with their error.
+        held: The ids of the timeouts that now wait for an event.
     """
 
     fired: list[FiredTimer] = attrs.Factory(list)
     failed: list[str] = attrs.Factory(list)
+    held: list[str] = attrs.Factory(list)
 
     def __len__(self) -> int:
-        return len(self.fired) + len(self.failed)
+        return len(self.fired) + len(self.failed) + len(self.held)
 
 
 class _DueTimer(TimerKey):
     size: int | None
+
+
+class _Failure(NamedTuple):
+    timer: TimerRow
+    error: Exception
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -89,6 +104,7 @@ class TimerFiring:
         recurring: The recurring events to publish, by ``owner_key``.
         sagas: The names of the sagas whose timers go to ``deliveries``.
         deliveries: The deliveries of their group.
+        holds: Finds the events for which their timeouts wait.
     """
 
     timers: TimerRows
@@ -97,6 +113,7 @@ class TimerFiring:
     recurring: Mapping[str, IRecurringEvent] = attrs.Factory(dict)
     sagas: Collection[str] = ()
     deliveries: SqlAlchemyDeliveryStore | None = None
+    holds: TimeoutHolds | None = None
 
     def next_due(
         self, connection: sa.Connection, within: dt.timedelta
@@ -109,14 +126,31 @@ class TimerFiring:
         times = connection.execute(sa.select(*first)).one() if kinds else ()
         return {kind: utc(at) - now for kind, at in zip(kinds, times, strict=True) if at}
 
-    def fire(self, connection: sa.Connection, kind: TimerKind) -> FiringResult:
-        """Fire a batch in the order of the due times."""
+    def fire(
+        self, connection: sa.Connection, kind: TimerKind, unfinished: UnfinishedEvents | None = None
+    ) -> FiringResult:
+        """Fire a batch in the order of the due times.
+
+        Args:
+            connection: The transaction.
+            kind: The kind of timers.
+            unfinished: For timeouts, the result of a scan. By default, it scans in the transaction.
+        """
+        if kind is TimerKind.TIMEOUT and unfinished is None and self.holds is not None:
+            unfinished = self.holds.scan_in(connection)
         now = self.timers.database_time(connection)
-        rows = self._lock_due(connection, kind, now)
         result = FiringResult()
-        for batch in [[row] for row in rows] if kind is TimerKind.RECURRING else [rows]:
-            if batch:
-                self._fire_or_split(connection, kind, batch, now, result)
+        failures: list[_Failure] = []
+        rows = self._lock_due(connection, kind, min(now, unfinished.as_of) if unfinished else now)
+        if unfinished is not None:
+            rows = self._hold(connection, rows, unfinished, result)
+        if kind is not TimerKind.RECURRING:
+            rows = self._usable(rows, failures)
+        for row in self._fire_in_parts(connection, kind, rows, now, failures):
+            lateness = max(now - utc(row["due_at"]), dt.timedelta())
+            result.fired.append(FiredTimer(row["event_type"], lateness))
+        self._postpone(connection, failures, now)
+        result.failed.extend(failure.timer["message_id"] for failure in failures)
         return result
 
     def _known(self, kind: TimerKind) -> tuple[str, Collection[str]]:
@@ -137,6 +171,8 @@ class TimerFiring:
             table.c.outbox == self.timers.outbox,
             table.c[name].in_(list(values)),
         )
+        if kind is TimerKind.TIMEOUT and self.holds is not None:
+            query = query.where(is_not_held(self.timers, self.holds.group))
         for dialect in ("mysql", "mariadb"):
             query = query.with_hint(table, f"FORCE INDEX ({TIMER_INDEX})", dialect)
         return query.order_by(table.c.fire_at)
@@ -155,33 +191,80 @@ class TimerFiring:
             read.fetch(connection, keys), key=lambda row: (row["due_at"], row["message_id"])
         )
 
-    def _fire_or_split(
+    def _hold(
+        self,
+        connection: sa.Connection,
+        rows: Sequence[TimerRow],
+        unfinished: UnfinishedEvents,
+        result: FiringResult,
+    ) -> list[TimerRow]:
+        """Mark the timeouts that must wait for an event, and return the others."""
+        ready = []
+        changes = []
+        for row in rows:
+            hold = unfinished.hold_of(row)
+            if hold is None:
+                ready.append(row)
+            elif hold != row["last_error"]:  # otherwise that event has finished since the scan
+                changes.append({**primary_key_of(row), "last_error": hold})
+                result.held.append(row["message_id"])
+        if changes:
+            BatchSql(self.timers.tables.timers).update("last_error").execute(connection, changes)
+        return ready
+
+    def _usable(self, rows: Sequence[TimerRow], failures: list[_Failure]) -> list[TimerRow]:
+        """Find the failures that need no statement, and return the timers that have passed."""
+        deadline = time.monotonic() + _BUDGET_SECONDS
+        usable = []
+        for row in rows:
+            try:
+                self._check(row)
+            except Exception as error:  # noqa: BLE001  # reported; a serializer is user code
+                failures.append(_Failure(row, error))
+            else:
+                usable.append(row)
+            if time.monotonic() > deadline:
+                break
+        return usable
+
+    def _check(self, row: TimerRow) -> None:
+        event = self.decode(message_in(row))
+        if row["kind"] == TimerKind.EVENT:
+            return
+        if event.event_type not in self.timers.timeouts[row["aggregate_type"]]:
+            raise _not_handled(row)
+
+    def _fire_in_parts(
         self,
         connection: sa.Connection,
         kind: TimerKind,
-        rows: Sequence[TimerRow],
+        rows: list[TimerRow],
         now: dt.datetime,
-        result: FiringResult,
-    ) -> None:
-        savepoint = connection.begin_nested()
-        try:
-            self._fire(connection, kind, rows, now)
-        except Exception as error:
-            if _is_transient(error):
-                raise
-            savepoint.rollback()
-            if len(rows) == 1:
-                self._postpone(connection, rows[0], now, error)
-                result.failed.append(rows[0]["message_id"])
-                return
-        else:
-            savepoint.commit()
-            for row in rows:
-                lateness = max(now - utc(row["due_at"]), dt.timedelta())
-                result.fired.append(FiredTimer(row["event_type"], lateness))
-            return
-        for half in (rows[: len(rows) // 2], rows[len(rows) // 2 :]):
-            self._fire_or_split(connection, kind, half, now, result)
+        failures: list[_Failure],
+    ) -> list[TimerRow]:
+        """Split a failing part until the failing timer is alone, and return the fired timers."""
+        deadline = time.monotonic() + _BUDGET_SECONDS
+        fired: list[TimerRow] = []
+        parts = [[row] for row in rows] if kind is TimerKind.RECURRING else [rows]
+        while rows and parts:
+            part = parts.pop(0)
+            savepoint = connection.begin_nested()
+            try:
+                self._fire(connection, kind, part, now)
+            except Exception as error:
+                if _is_transient(error):
+                    raise
+                savepoint.rollback()
+                if middle := len(part) // 2:
+                    parts = [part[:middle], part[middle:], *parts]
+                    continue
+                failures.append(_Failure(part[0], error))
+            else:
+                savepoint.commit()
+                fired += part
+            if time.monotonic() > deadline:
+                break
+        return fired
 
     def _fire(
         self, connection: sa.Connection, kind: TimerKind, rows: Sequence[TimerRow], now: dt.datetime
@@ -195,46 +278,67 @@ class TimerFiring:
             self._update(connection, rows[0], due_at=due, fire_at=due, last_error=None)
             return
         messages = [message_in(row) for row in rows]
-        events = list(map(self.decode, messages))
         if kind is TimerKind.EVENT:
             self.timers.store.store_in(connection, messages)
             self.timers.delete(connection, rows)
         elif self.deliveries is not None:
             received = list(map(_for_saga, rows, messages))
             subscribers = self.deliveries.store_in(connection, received)
-            for message, event in zip(messages, events, strict=True):
-                is_handled = event.event_type in self.timers.timeouts[message.aggregate_type]
-                if not is_handled or message.aggregate_type not in subscribers.get(
-                    message.event_type, ()
-                ):
-                    raise SubscriptionError(
-                        f"saga {message.aggregate_type} no longer handles {message.event_type}: "
-                        "restore its method, or cancel the timer"
-                    )
+            for row in rows:
+                if row["aggregate_type"] not in subscribers.get(row["event_type"], ()):
+                    raise _not_handled(row)
             # The saga deletes the row, so that it notices a cancellation in between.
             fired = [{**primary_key_of(row), "fire_at": None, "last_error": None} for row in rows]
             update = BatchSql(self.timers.tables.timers).update("fire_at last_error")
             update.execute(connection, fired)
 
     def _postpone(
-        self, connection: sa.Connection, row: TimerRow, now: dt.datetime, error: Exception
+        self, connection: sa.Connection, failures: Sequence[_Failure], now: dt.datetime
     ) -> None:
-        text = truncated(error_line(error), MAX_ERROR_LENGTH)
-        if text != row["last_error"]:
-            _logger.error(
-                "timer %r of %s %r cannot fire, and is retried until it is cancelled: %s",
-                row["name"],
-                row["aggregate_type"],
-                row["aggregate_id"],
-                text,
-                exc_info=error,
-            )
-        delay = min(max(now - utc(row["due_at"]), _MIN_RETRY_DELAY), MAX_RETRY_DELAY)
-        self._update(connection, row, fire_at=now + delay, last_error=text)
+        if not failures:
+            return
+        changes = []
+        new_failures = []
+        for failure in failures:
+            row = failure.timer
+            text = truncated(error_line(failure.error), MAX_ERROR_LENGTH)
+            if text != row["last_error"]:
+                new_failures.append(failure)
+            delay = min(max(now - utc(row["due_at"]), _MIN_RETRY_DELAY), MAX_RETRY_DELAY)
+            fire_at = time_text(connection, now + delay)
+            changes.append({**primary_key_of(row), "fire_at": fire_at, "last_error": text})
+        _report(new_failures)
+        BatchSql(self.timers.tables.timers).update("fire_at last_error").execute(
+            connection, changes
+        )
 
     def _update(self, connection: sa.Connection, row: TimerRow, **values: object) -> None:
         update = sa.update(self.timers.tables.timers).filter_by(**primary_key_of(row))
         connection.execute(update.values(values))
+
+
+def _not_handled(row: TimerRow) -> SubscriptionError:
+    return SubscriptionError(
+        f"saga {row['aggregate_type']} no longer handles {row['event_type']}: restore its method, "
+        "or cancel the timer"
+    )
+
+
+def _report(failures: Sequence[_Failure]) -> None:
+    """Log one record for each event name and error class. Every row has its own error."""
+    by_cause: dict[tuple[str, type], list[_Failure]] = {}
+    for failure in failures:
+        by_cause.setdefault((failure.timer["event_type"], type(failure.error)), []).append(failure)
+    for first, *others in by_cause.values():
+        _logger.error(
+            "timer %r of %s %r%s cannot fire, and is retried until it is cancelled: %s",
+            first.timer["name"],
+            first.timer["aggregate_type"],
+            first.timer["aggregate_id"],
+            f", like {len(others)} more," if others else "",
+            error_line(first.error),
+            exc_info=first.error,
+        )
 
 
 def _for_saga(row: TimerRow, message: OutboxMessage) -> ReceivedEvent:

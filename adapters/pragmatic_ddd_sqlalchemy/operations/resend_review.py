@@ -25,7 +25,7 @@ from pragmatic_ddd_sqlalchemy.store.archives import find_archive
 from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
-# The default of durable.retention in 0.3.0, which may have purged rows before an upgrade.
+# The default of durable.retention, which may have purged rows before the setting was raised.
 _DEFAULT_RETENTION = dt.timedelta(days=7)
 _SHORTEST_RETENTION = dt.timedelta(hours=1)
 # Purging continues while a resent event is on its way, and while an operator reads the error.

@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime, TimerRow, TimerType
+from pragmatic_ddd_sqlalchemy.durable.timeout_holds import HELD_PREFIX
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
 from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
@@ -41,7 +42,8 @@ def overdue_timers(timers: TimerRows, connection: sa.Connection) -> Iterator[Pro
         return
     now = timers.database_time(connection)
     row = timers.tables.timers.c
-    keys = row.kind, row.event_type, row.aggregate_type, row.last_error.is_(None)
+    # The last key is NULL without an error.
+    keys = row.kind, row.event_type, row.aggregate_type, row.last_error.startswith(HELD_PREFIX)
     totals = sa.func.count().label("found"), sa.func.min(row.due_at).label("since")
     error = sa.func.min(row.last_error).label("error")
     query = select_timers(timers, TimerFilter(overdue=True), now, *keys[:3], *totals, error)
@@ -53,6 +55,13 @@ def overdue_timers(timers: TimerRows, connection: sa.Connection) -> Iterator[Pro
             cause = "no process fires such timers, or it is behind"
             fix = (
                 f"start a process with {_FIRED_BY[TimerKind(overdue['kind'])].format_map(overdue)}"
+            )
+        elif cause.startswith(HELD_PREFIX):
+            arguments = [cause.removeprefix(HELD_PREFIX), "--subscriber", overdue["aggregate_type"]]
+            cause = f"their sagas have earlier events to handle; one {cause}"
+            fix = (
+                f"see what delays that event with `pragmatic-ddd show {shlex.join(arguments)}`, "
+                "and replay or skip any dead letter"
             )
         yield warning(
             f"{describe(overdue, overdue['found'])} should have fired up to "

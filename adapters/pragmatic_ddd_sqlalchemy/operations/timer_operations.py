@@ -76,7 +76,7 @@ class TimerEntry:
         id: Its message id, which changes when the timer is replaced.
         state: ``waiting``, ``overdue``, or ``fired`` while its saga has yet to handle it.
         cron: The schedule of a recurring event, in ``timezone``.
-        last_error: Why it could not fire.
+        last_error: Why it could not fire, such as the event for which a timeout waits.
         fire_at: ``due_at``, unless an error or an operator has moved it; ``None`` once fired.
     """
 
