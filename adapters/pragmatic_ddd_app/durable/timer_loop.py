@@ -65,6 +65,7 @@ class TimerLoop:
         self._scans = _PacedScans(firing.holds, transactions) if firing.holds else None
         self._backlog = TimerBacklog()
         self._failing_since: float | None = None
+        self._held_at: float | None = None
         self._created_at = time.monotonic()
         self._failure_reminder = Reminder()
         self._overdue_reminder = Reminder()
@@ -129,6 +130,8 @@ class TimerLoop:
         waits = [self._config.poll_interval]
         for kind, due_in in self._next_due(self._config.poll_interval).items():
             waits.append(due_in if due_in > dt.timedelta() else self._fire_batch(kind))
+        if self._held_at is not None:  # nothing announces the end of a hold, and most are short
+            waits.append(_LOCKED_DELAY + dt.timedelta(seconds=time.monotonic() - self._held_at))
         self._failing_since = None
         return min(waits)
 
@@ -145,6 +148,8 @@ class TimerLoop:
         result = self._transactions.write(
             lambda connection: self._firing.fire(connection, kind, unfinished)
         )
+        if result.held:
+            self._held_at = time.monotonic()
         if result.fired:
             self._on_fired(kind)
         for timer in result.fired:

@@ -2,6 +2,7 @@
 
 import datetime as dt
 import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 import attrs
@@ -24,11 +25,12 @@ class _Outage(NamedTuple):
 class HandlerOutages:
     """The handlers whose latest calls have all failed because of the database. Thread-safe."""
 
+    monotonic: Callable[[], float] = time.monotonic
     _outages: dict[DurableHandler, _Outage] = attrs.field(factory=dict, init=False)
 
     def record(self, handler: DurableHandler, started_at: float, retry_in: dt.timedelta) -> None:
         """Note that a call which began at a monotonic time has failed because of the database."""
-        now = time.monotonic()
+        now = self.monotonic()
         first_failed_at = now
         # The retry may take as long as this call, such as when it waits for the pool.
         expires_at = now + retry_in.total_seconds() + (now - started_at) + _OVERDUE_SECONDS
@@ -43,7 +45,7 @@ class HandlerOutages:
 
     def failing_since(self) -> float | None:
         """Return the monotonic time at which the oldest lasting outage began, if there is one."""
-        now = time.monotonic()
+        now = self.monotonic()
         starts = [
             outage.first_failed_at
             for outage in self._outages.copy().values()

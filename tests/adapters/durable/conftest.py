@@ -3,7 +3,9 @@ import contextlib
 import pytest
 import sqlalchemy as sa
 
-from tests.adapters.durable.service import Base, an_app
+from pragmatic_ddd_sqlalchemy import make_sqlite_safe
+from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from tests.adapters.durable.service import HOUR, TABLES, Base, an_app
 from tests.databases import own_database
 
 
@@ -43,6 +45,13 @@ def new_engine(database):
 
     with contextlib.ExitStack() as stack:
         yield create
+
+
+@pytest.fixture
+def transactions(new_engine):
+    transactions = DeliveryTransactions(make_sqlite_safe(new_engine()), TABLES, HOUR)
+    yield transactions
+    transactions.close()
 
 
 @pytest.fixture

@@ -72,3 +72,5 @@ def test_a_step_beyond_its_field_is_accepted_with_a_warning(app, expression, cap
     run(app, expression, "01-01 00:00")
 
     assert caplog.text.count("recurring event 'report': the step") == 1
+    (check,) = [result for result in app.run_checks() if result.check == "timers"]
+    assert "recurring event 'report': the step" in check.findings[0].problem

@@ -10,7 +10,9 @@ import threading
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd.application import periodic
 from pragmatic_ddd_app import Retry, RetryLater
+from pragmatic_ddd_relay import RelayService
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     PATIENCE,
@@ -128,6 +130,29 @@ def test_a_completed_saga_ignores_events_for_thirty_days(new_engine, database):
     assert sorted(instances) == [("recent", "COMPLETED", 2), ("running", "RUNNING", 0)]
     assert logs(database) == {"recent": "end", "expired": "end", "running": "start"}
     assert set(states(database)) == {("DONE", 0)}
+
+
+def test_running_once_purges_all_old_rows(new_engine, database, monkeypatch):
+    # The background purges never get their turn, as in a short run.
+    monkeypatch.setattr(periodic.Purge, "step", lambda _: periodic.PURGE_INTERVAL)
+    monkeypatch.setattr(periodic, "_PURGE_BATCH_SIZE", 1)
+    app = a_saga_app(new_engine(), {"inbox.retention": "1d"})
+    app.subscriber("audit", event_type=Begun, inbox=True)(lambda _event, _session: None)
+    inbox = app._subscriptions.context.inbox_table
+    with app:
+        for key in "klm":
+            send(app, Begun, "end", key)
+        idle(app)
+    age_deliveries(database, "a", days=8)
+    for key in "klm":
+        age_saga(database, key, days=31)
+    change(database, inbox, handled_at=days_ago(2))
+
+    assert RelayService(application=app.relay_application()).run_once() == 0
+
+    assert not states(database)
+    assert not rows(database, "SELECT saga_key FROM durable_saga")
+    assert not rows(database, f"SELECT message_id FROM {inbox.name} WHERE subscriber = 'audit'")
 
 
 def test_a_lease_is_renewed_before_it_expires(new_engine, database):

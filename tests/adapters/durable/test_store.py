@@ -24,15 +24,13 @@ from pragmatic_ddd.errors import (
     OutboxSchemaError,
     OutboxStoreError,
 )
-from pragmatic_ddd.ports import OutboxMessage
-from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
+from pragmatic_ddd.ports.consumer import Addressee
 from pragmatic_ddd.ports.deliveries import (
     ClaimRequest,
     DeliveryResult,
     DeliveryStatus,
-    Registration,
 )
-from pragmatic_ddd_sqlalchemy import durable_ddl, durable_tables, make_sqlite_safe, validate_schema
+from pragmatic_ddd_sqlalchemy import durable_ddl, durable_tables, validate_schema
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from tests.adapters.app.shop import eventually
@@ -47,19 +45,11 @@ from tests.adapters.durable.service import (
     rows,
     states,
 )
+from tests.adapters.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
 from tests.databases import EVERY_DATABASE, own_database
 
 SECOND = dt.timedelta(seconds=1)
-SHIP = Registration(subscriber="ship", event_type="step")
-MAIL = Registration(subscriber="mail", event_type="step")
 DEAD = DeliveryResult(status=DeliveryStatus.FAILED, error="né\0 🙂", traceback="'\\%", counted=True)
-
-
-@pytest.fixture
-def transactions(new_engine):
-    transactions = DeliveryTransactions(make_sqlite_safe(new_engine()), TABLES, HOUR)
-    yield transactions
-    transactions.close()
 
 
 @pytest.fixture
@@ -67,38 +57,6 @@ def store(transactions):
     store = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", HOUR)
     store.register([SHIP])
     return store
-
-
-def events(labels, **fields):
-    defaults = {"aggregate_type": "order", "event_type": "step", "payload": b"{}"}
-    return [
-        ReceivedEvent(
-            message=OutboxMessage(
-                **{"message_id": one, "aggregate_id": one[0], "aggregate_version": int(one[1:])}
-                | defaults
-                | fields
-            )
-        )
-        for one in labels.split()
-    ]
-
-
-def claim(store, subscriber="ship", *, limit=1000, depends_on=(), event_type="step"):
-    request = ClaimRequest(
-        subscriber=subscriber, dependencies={event_type: depends_on}, limit=limit
-    )
-    return store.claim([request])[0].queues
-
-
-def labels(queues):
-    return " ".join(one.message.message_id for queue in queues for one in queue.deliveries)
-
-
-def finish(store, queues):
-    for queue in queues:
-        store.complete(queue.deliveries)
-        queue.finished = len(queue.deliveries)
-    assert not store.release(queues)
 
 
 @on_every_database

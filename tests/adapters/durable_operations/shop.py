@@ -8,7 +8,7 @@ from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from tests.adapters.durable.service import HOUR, TABLES, an_app, change
-from tests.adapters.durable.test_store import SHIP, claim, events
+from tests.adapters.durable.store_steps import SHIP, claim, events
 
 GROUP = "outbox_message"
 DEAD = DeliveryResult(

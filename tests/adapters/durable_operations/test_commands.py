@@ -22,7 +22,7 @@ from tests.adapters.durable.service import (
     publish,
     states,
 )
-from tests.adapters.durable.test_store import SHIP
+from tests.adapters.durable.store_steps import SHIP
 from tests.adapters.durable_operations.shop import GROUP, RETRY
 from tests.script import ROOT, child_environment
 

@@ -20,7 +20,7 @@ from tests.adapters.durable.service import (
     rows,
     states,
 )
-from tests.adapters.durable.test_store import MAIL, SHIP, claim, events, finish, labels
+from tests.adapters.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
 from tests.adapters.durable_operations.shop import RETRY
 
 WHY = {"by": "ops", "reason": "a test"}
