@@ -3,6 +3,8 @@
 All times are in hours.
 """
 
+import copy
+
 import attrs
 
 LEASE = 2
@@ -40,6 +42,11 @@ class Event:
     event_type: str
     aggregate: tuple[str, str]
     saga_key: str
+
+    @property
+    def identity(self) -> tuple[object, ...]:
+        """What a duplicate has in common with its original. An aggregate can be renamed."""
+        return self.message_id, self.event_type, self.aggregate[1]
 
     def __str__(self) -> str:
         aggregate = " ".join(self.aggregate)
@@ -79,6 +86,7 @@ class Lease:
     subscriber: str
     queue: tuple[str, object]
     expires_at: int
+    has_shut_down: bool = False
 
 
 @attrs.define
@@ -112,6 +120,9 @@ class Reference:
         self.now += hours
         for delivery in self.deliveries.values():
             delivery.is_announced = delivery.is_finished
+
+    def restore(self, backup: "Reference") -> None:
+        vars(self).update(vars(copy.deepcopy(backup)))
 
     # Storing
 
@@ -194,8 +205,11 @@ class Reference:
                 continue
             if claim in own_claims:
                 self.renew(claim)
-            else:
-                del self.leases[claim]
+                continue
+            del self.leases[claim]
+            for delivery in self.unfinished():
+                if lease.has_shut_down and delivery.queue == lease.queue:
+                    delivery.is_started = False
 
     def grant(self, claim: int, deliveries: list[Delivery]) -> None:
         """Check a claim. The store is free to choose how much of a queue it includes."""
@@ -281,7 +295,18 @@ class Reference:
         due = [timer for timer in waiting if timer.due_at <= self.now]
         return sorted(due, key=lambda timer: (timer.due_at, timer.event.number))
 
+    def is_held(self, timer: Timer) -> bool:
+        """Return whether a timeout must wait for an event that was stored in time."""
+        return timer.is_timeout and any(
+            delivery.event.event_type != EXPIRED
+            and delivery.event.saga_key == timer.event.saga_key
+            and delivery.stored_at < timer.due_at
+            for delivery in self.unfinished(SAGA)
+        )
+
     def fire(self, timer: Timer) -> None:
+        if self.is_held(timer):
+            return
         if timer.is_timeout:
             # The timer stays until the saga handles it, so it can still be cancelled.
             timer.has_fired = True

@@ -1,7 +1,10 @@
 """One run: random steps, and then a drain that must finish all work."""
 
+import copy
 import random
 from collections.abc import Sequence
+
+import attrs
 
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
@@ -50,15 +53,17 @@ class Simulation:
         ]
         database.restore({})
         for process in processes:
-            process.register()
+            process.start()
         processes[0].start_sagas()
         self._app = processes[0].app
         self._operations = {name: self._app.subscribers.named(name) for name in SUBSCRIBERS}
+        self.back_up(self._workers[0])
 
     def run(self, steps: int) -> None:
         weights = {
             self.store: 5,
             self.store_duplicates: 3,
+            self.store_with_used_id: 2,
             self.claim: 18,
             self.start: 3,
             self.complete: 18,
@@ -68,6 +73,7 @@ class Simulation:
             self.renew: 3,
             self.release: 10,
             self.crash: 1,
+            self.shut_down: 1,
             self.pause_or_resume: 2,
             self.replay: 4,
             self.skip: 4,
@@ -77,6 +83,8 @@ class Simulation:
             self.change_timers: 6,
             self.cancel_timer_as_operator: 1,
             self.fire_timers: 6,
+            self.back_up: 2,
+            self.fail_over: 1,
         }
         for step in self._random.choices(list(weights), list(weights.values()), k=steps):
             logged = len(self.history)
@@ -95,6 +103,19 @@ class Simulation:
         new = self._new_published_event()
         events = [*self._random.choices(self._reference.received, k=3), new]
         self._receive(worker, sorted(events, key=lambda event: event.number))
+
+    def store_with_used_id(self, worker: Worker) -> None:
+        """Store an event that has the id of another, but differs in its type or aggregate."""
+        received = self._reference.received
+        if not received:
+            return
+        choose = self._random.choice
+        event = self._new_event(choose([PLACED, PAID]), choose(_AGGREGATES))
+        event = attrs.evolve(event, message_id=choose(received).message_id)
+        if all(event.identity != other.identity for other in received):
+            self._log(f"event {event.number} reuses the id {event.message_id}")
+            received.append(event)
+            self._receive(worker, [event] * self._random.randint(1, 2))
 
     def _receive(self, worker: Worker, events: Sequence[Event]) -> None:
         self._log(f"{worker.name} stores {', '.join(map(str, events))}")
@@ -171,7 +192,16 @@ class Simulation:
     def crash(self, worker: Worker) -> None:
         self._log(f"{worker.name} crashes and restarts")
         worker.claims.clear()
-        worker.process.register()
+        worker.process.start()
+
+    def shut_down(self, worker: Worker) -> None:
+        self.start(worker)
+        self._log(f"{worker.name} shuts down during its handlers, and restarts")
+        worker.process.store.abandon([claim.queue for claim in worker.claims])
+        for claim in filter(worker.holds, worker.claims):
+            self._reference.leases[claim.number].has_shut_down = True
+        worker.claims.clear()
+        worker.process.start()
 
     def _open_claim(self, worker: Worker) -> HeldClaim | None:
         claims = [claim for claim in worker.claims if claim.may_continue]
@@ -312,6 +342,35 @@ class Simulation:
         self._reference.timers[owner, name] = Timer(event, self._reference.now + delay)
         message = worker.process.encode(event)
         return TimerChange(owner=owner, name=name, kind=kind, message=message, due=delay * HOUR)
+
+    # Failover
+
+    def back_up(self, _worker: Worker) -> None:
+        self._log("the replica catches up")
+        self._replica = self._database.back_up()
+        self._replica_reference = copy.deepcopy(self._reference)
+        self._last_replicated_event = self._last_event
+
+    def fail_over(self, worker: Worker) -> None:
+        """Switch to the lagging replica while handlers run for events that it does not have."""
+        self.store(worker)
+        worker.claim(list(SUBSCRIBERS), _LARGE_LIMIT)
+        self._log("the database fails over to the replica")
+        lag = self._reference.now - self._replica_reference.now
+        self._database.restore(self._replica)
+        self._reference.restore(self._replica_reference)
+        if lag:
+            self._advance(lag)
+        for survivor in self._workers:
+            for claim in survivor.claims:
+                # Whether a worker can still finish an event that the replica has is unspecified.
+                if any(number <= self._last_replicated_event for number in claim.remaining):
+                    claim.stop()
+        self.store(worker)
+        for claim in worker.claims:
+            if claim.may_continue:
+                worker.complete(claim, self._batch_size(claim))
+                worker.start(claim)
 
     # The end
 

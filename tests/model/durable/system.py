@@ -29,6 +29,8 @@ from tests.model.durable.reference import (
 
 HOUR = dt.timedelta(hours=1)
 
+_MAX_FIRING_ROUNDS = 10
+
 
 class Numbered(DomainEvent):
     number: int
@@ -80,27 +82,34 @@ _REGISTRATIONS = [
 
 
 class Process:
-    """An application that is never started: the simulation makes the calls of its threads."""
+    """An application without threads: the simulation makes their calls."""
 
     def __init__(self, engine: sa.Engine) -> None:
         events = list(_EVENT_CLASSES.values())
         self.app = Application(
             engine, metadata=Base.metadata, events=events, sagas=[Checkout], durable=True
         )
-        setup = self.app._subscriptions.durable
-        lease = LEASE * HOUR
-        self._transactions = DeliveryTransactions(self.app.store.engine, setup.tables, lease)
-        self.store = SqlAlchemyDeliveryStore(self._transactions, setup.tables, setup.group, lease)
-        self._timers = setup.timers
-        self._firing = setup.firing(["relay", "consume"], self.store)
+        self._setup = self.app._subscriptions.durable
         self._saga = self.app._subscriptions.declared[0].saga
+        self._transactions = DeliveryTransactions(
+            self.app.store.engine, self._setup.tables, LEASE * HOUR
+        )
+        self.store = SqlAlchemyDeliveryStore(
+            self._transactions,
+            self._setup.tables,
+            self._setup.group,
+            LEASE * HOUR,
+            event_names=self._setup.event_names,
+        )
+
+    def start(self) -> None:
+        """Register the subscribers, and forget what earlier scans for timeouts have cached."""
+        self.store.register(_REGISTRATIONS)
+        self._firing = self._setup.firing(["relay", "consume"], self.store)
 
     def close(self) -> None:
         self._transactions.close()
         self.app.store.close()
-
-    def register(self) -> None:
-        self.store.register(_REGISTRATIONS)
 
     def start_sagas(self) -> None:
         with self.app.session() as session, session.begin():
@@ -131,8 +140,16 @@ class Process:
 
     def change_timers(self, changes: Sequence[TimerChange]) -> None:
         with self.app.engine.begin() as connection:
-            self._timers.apply(connection, changes)
+            self._setup.timers.apply(connection, changes)
 
     def fire_timers(self) -> None:
-        for kind in (TimerKind.EVENT, TimerKind.TIMEOUT):
-            self._transactions.write(functools.partial(self._firing.fire, kind=kind))
+        """Fire until no timer is reported as due, as the timer thread does."""
+        next_due = functools.partial(self._firing.next_due, within=dt.timedelta())
+        kinds = [TimerKind.EVENT, TimerKind.TIMEOUT]
+        for _ in range(_MAX_FIRING_ROUNDS):
+            for kind in kinds:
+                self._transactions.write(functools.partial(self._firing.fire, kind=kind))
+            kinds = self._transactions.read(next_due)
+            if not kinds:
+                return
+        raise AssertionError("the timer thread would poll in a busy loop")

@@ -24,7 +24,7 @@ class HeldClaim:
     queue: ClaimedQueue
     events: list[int]
     number: int = attrs.field(factory=lambda: next(_claim_numbers))
-    is_abandoned: bool = False
+    is_stopped: bool = False
 
     @property
     def remaining(self) -> list[int]:
@@ -32,8 +32,14 @@ class HeldClaim:
 
     @property
     def may_continue(self) -> bool:
-        has_stopped = self.is_abandoned or self.queue.result or self.queue.unmarked
-        return bool(self.remaining) and not has_stopped
+        awaits_release = self.is_stopped or self.queue.result or self.queue.unmarked
+        return bool(self.remaining) and not awaits_release
+
+    def stop(self) -> None:
+        """Record nothing more. The claim is still renewed and released."""
+        self.is_stopped = True
+        self.queue.result = None
+        self.queue.unmarked = 0
 
     def __str__(self) -> str:
         return f"{self.queue.subscriber} {self.events}"
