@@ -106,6 +106,7 @@ class Reference:
     def __init__(self) -> None:
         self.now = 0
         self.received: list[Event] = []
+        self.purged_ids: set[str] = set()
         # By subscriber and event number, in arrival order.
         self.deliveries: dict[tuple[str, int], Delivery] = {}
         # By claim number. An expired lease stays valid until it is taken over.
@@ -149,7 +150,7 @@ class Reference:
             if delivery.is_finished and delivery.finished_at + RETENTION <= self.now
         ]
         for key in expired:
-            del self.deliveries[key]
+            self.purged_ids.add(self.deliveries.pop(key).event.message_id)
         return len(expired)
 
     # Claiming

@@ -47,6 +47,7 @@ class Simulation:
         self._database = database
         self._reference = Reference()
         self._last_event = 0
+        self._shared_ids: set[str] = set()
         self._workers = [
             Worker(f"worker {number}", process, self._reference, self._log)
             for number, process in enumerate(processes, start=1)
@@ -64,26 +65,26 @@ class Simulation:
             self.store: 5,
             self.store_duplicates: 3,
             self.store_with_used_id: 2,
-            self.claim: 18,
+            self.claim: 10,
             self.start: 3,
-            self.complete: 18,
+            self.complete: 12,
             self.complete_without_marking: 2,
             self.lose_commit_response: 2,
-            self.fail: 9,
+            self.fail: 16,
             self.renew: 3,
             self.release: 10,
+            self.catch_up: 2,
             self.crash: 1,
             self.shut_down: 1,
             self.pause_or_resume: 2,
-            self.replay: 4,
-            self.skip: 4,
+            self.repair: 6,
             self.inspect: 2,
             self.purge: 3,
             self.pass_time: 8,
             self.change_timers: 6,
             self.cancel_timer_as_operator: 1,
             self.fire_timers: 6,
-            self.back_up: 2,
+            self.back_up: 3,
             self.fail_over: 1,
         }
         for step in self._random.choices(list(weights), list(weights.values()), k=steps):
@@ -101,21 +102,32 @@ class Simulation:
 
     def store_duplicates(self, worker: Worker) -> None:
         new = self._new_published_event()
-        events = [*self._random.choices(self._reference.received, k=3), new]
+        # An event with a shared id is deduplicated only until the first with that id is purged.
+        excluded_ids = self._shared_ids & self._reference.purged_ids
+        received = [
+            event for event in self._reference.received if event.message_id not in excluded_ids
+        ]
+        events = [*self._random.choices(received, k=len(received) // 2 + 1), new]
+        # In order, because a late copy is not compared with the other events of its batch.
         self._receive(worker, sorted(events, key=lambda event: event.number))
 
     def store_with_used_id(self, worker: Worker) -> None:
-        """Store an event that has the id of another, but differs in its type or aggregate."""
+        """Store events that have the id of a stored one, but another type or aggregate."""
         received = self._reference.received
-        if not received:
+        excluded_ids = self._shared_ids | self._reference.purged_ids
+        originals = [event for event in received if event.message_id not in excluded_ids]
+        if not originals:
             return
         choose = self._random.choice
-        event = self._new_event(choose([PLACED, PAID]), choose(_AGGREGATES))
-        event = attrs.evolve(event, message_id=choose(received).message_id)
-        if all(event.identity != other.identity for other in received):
-            self._log(f"event {event.number} reuses the id {event.message_id}")
-            received.append(event)
-            self._receive(worker, [event] * self._random.randint(1, 2))
+        message_id = choose(originals).message_id
+        self._shared_ids.add(message_id)
+        for _ in range(2):
+            event = self._new_event(choose([PLACED, PAID]), choose(_AGGREGATES))
+            event = attrs.evolve(event, message_id=message_id)
+            if all(event.identity != other.identity for other in received):
+                self._log(f"event {event.number} reuses the id {message_id}")
+                received.append(event)
+                self._receive(worker, [event] * self._random.randint(1, 2))
 
     def _receive(self, worker: Worker, events: Sequence[Event]) -> None:
         self._log(f"{worker.name} stores {', '.join(map(str, events))}")
@@ -189,6 +201,15 @@ class Simulation:
         if claims:
             worker.release(claims)
 
+    def catch_up(self, worker: Worker) -> None:
+        """Handle all that can be claimed, so that queues become empty and rows get purged."""
+        worker.release(worker.claims)
+        worker.claim(list(SUBSCRIBERS), _LARGE_LIMIT)
+        for claim in worker.claims:
+            while claim.remaining:
+                worker.complete(claim, self._batch_size(claim))
+        worker.release(worker.claims)
+
     def crash(self, worker: Worker) -> None:
         self._log(f"{worker.name} crashes and restarts")
         worker.claims.clear()
@@ -203,7 +224,16 @@ class Simulation:
         worker.claims.clear()
         worker.process.start()
 
+    def _write_with_lost_claims(self) -> None:
+        for worker in self._workers:
+            for claim in worker.claims:
+                if claim.may_continue and not worker.holds(claim):
+                    worker.complete(claim, self._batch_size(claim))
+                    worker.start(claim)
+
     def _open_claim(self, worker: Worker) -> HeldClaim | None:
+        if not any(claim.may_continue and worker.holds(claim) for claim in worker.claims):
+            self.claim(worker)
         claims = [claim for claim in worker.claims if claim.may_continue]
         return self._random.choice(claims) if claims else None
 
@@ -241,16 +271,20 @@ class Simulation:
         self._operations[name].pause()
         self._reference.paused.add(name)
 
-    def replay(self, _worker: Worker) -> None:
-        if delivery := self._delivery_to_repair():
-            self._replay(delivery)
-
-    def skip(self, _worker: Worker) -> None:
-        if delivery := self._delivery_to_repair():
-            self._log(f"the operator skips {delivery.event.number} for {delivery.subscriber}")
-            ids = [self._database.stored_id(delivery)]
-            skipped = self._operations[delivery.subscriber].skip(ids, by="model", reason="random")
-            assert skipped == self._reference.skip(delivery)
+    def repair(self, worker: Worker) -> None:
+        """Replay or skip a delivery between two polls, so that a missing wake-up shows."""
+        delivery = self._delivery_to_repair()
+        if delivery is None:
+            return
+        subscribers = sorted({delivery.subscriber, "dependent"})
+        worker.claim(subscribers, _LARGE_LIMIT)
+        if self._reference.claim_on(delivery) is not None:
+            if not delivery.is_blocking:
+                return  # whether a command without effect ends an expired lease is unspecified
+            self.pass_time(worker)
+        self._random.choice([self._replay, self._skip])(delivery)
+        self._write_with_lost_claims()
+        worker.claim(subscribers, _LARGE_LIMIT)
 
     def inspect(self, worker: Worker) -> None:
         self._log("the operator reads the backlogs")
@@ -275,16 +309,18 @@ class Simulation:
         ids = [self._database.stored_id(delivery)]
         assert self._operations[delivery.subscriber].replay(ids) == self._reference.replay(delivery)
 
+    def _skip(self, delivery: Delivery) -> None:
+        self._log(f"the operator skips {delivery.event.number} for {delivery.subscriber}")
+        ids = [self._database.stored_id(delivery)]
+        skipped = self._operations[delivery.subscriber].skip(ids, by="model", reason="random")
+        assert skipped == self._reference.skip(delivery)
+
     def _delivery_to_repair(self) -> Delivery | None:
         """Choose a failed delivery, or sometimes one that the operator must be unable to change."""
-        reference = self._reference
-        deliveries = reference.deliveries.values()
+        deliveries = list(self._reference.deliveries.values())
         if self._random.random() < 0.8:
-            chosen = [delivery for delivery in deliveries if delivery.is_blocking]
-        else:
-            # Whether a command that changes nothing ends an expired lease is unspecified.
-            chosen = [delivery for delivery in deliveries if reference.claim_on(delivery) is None]
-        return self._random.choice(chosen) if chosen else None
+            deliveries = [delivery for delivery in deliveries if delivery.is_blocking]
+        return self._random.choice(deliveries) if deliveries else None
 
     # Time and timers
 
@@ -367,10 +403,7 @@ class Simulation:
                 if any(number <= self._last_replicated_event for number in claim.remaining):
                     claim.stop()
         self.store(worker)
-        for claim in worker.claims:
-            if claim.may_continue:
-                worker.complete(claim, self._batch_size(claim))
-                worker.start(claim)
+        self._write_with_lost_claims()
 
     # The end
 
@@ -387,11 +420,7 @@ class Simulation:
         for _ in range(_MAX_DRAIN_ROUNDS):
             self._advance(RETENTION)
             self.fire_timers(worker)
-            worker.claim(list(SUBSCRIBERS), _LARGE_LIMIT)
-            for claim in worker.claims:
-                while claim.remaining:
-                    worker.complete(claim, self._batch_size(claim))
-            worker.release(worker.claims)
+            self.catch_up(worker)
             self._database.assert_matches(reference)
             if not reference.unfinished() and not reference.timers:
                 break

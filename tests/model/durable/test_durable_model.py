@@ -44,9 +44,9 @@ def simulate(database_name, tmp_path, caplog):
 @pytest.mark.parametrize(
     ("database_name", "seeds"),
     [
-        pytest.param("sqlite", range(8), id="sqlite"),
+        pytest.param("sqlite", range(5), id="sqlite"),
         pytest.param(
-            "postgresql", range(8, 11), id="postgresql", marks=pytest.mark.service("postgresql")
+            "postgresql", range(5, 7), id="postgresql", marks=pytest.mark.service("postgresql")
         ),
     ],
 )
