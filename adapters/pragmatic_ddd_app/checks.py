@@ -35,6 +35,7 @@ from pragmatic_ddd_app.durable.handlers import DurableHandlers
 from pragmatic_ddd_app.format_checks import java_warnings
 from pragmatic_ddd_app.messaging import ConsumerConfig
 from pragmatic_ddd_app.retention import InboxConfig
+from pragmatic_ddd_app.service_scope import SingletonCheck
 from pragmatic_ddd_app.subscriber_checks import (
     LagResult,
     delay_problems,
@@ -192,6 +193,18 @@ class ApplicationChecks:
         else:
             yield from self._pool_problems(durable.tables.deliveries)
         yield from inbox_problems(self.subscriptions.inbox_uses(self.roles), self.database)
+        yield from self._shared_services()
+
+    def _shared_services(self) -> list[Problem]:
+        context = self.subscriptions.context
+        if context.container is None or not self.consumers:
+            return []
+        if self.subscriptions.durable is None:  # otherwise, the pool check has created the services
+            for subscription in self.consumers:
+                with contextlib.suppress(PragmaticError):  # one may be registered at the start
+                    context.stages(subscription, is_durable=False)
+        found = SingletonCheck.of(context.container).warnings
+        return [warning(problem, fix) for problem, fix in sorted(found.items())]
 
     def _pool_problems(self, deliveries: sa.Table) -> Iterator[Problem]:
         handlers = DurableHandlers(

@@ -6,22 +6,39 @@ one call, such as its session, a service is therefore created twice, and the tri
 
 import contextlib
 import functools
+import gc
+import logging
 import operator
 import threading
 import types
+from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any, Self
 from weakref import WeakKeyDictionary
 
 import attrs
 import punq
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
+
+_logger = logging.getLogger(__name__)
 
 SINGLETON_PROBLEM = (
     "depends on a singleton that takes a handler's session, unit of work or "
     "MessageContext, which last for one event: register it without a scope"
 )
+_SHARED_ADVICE = "register it without a scope or an instance, unless it commits its own writes"
+
+_SESSIONS = (Session, AsyncSession, SqlAlchemyUnitOfWork, AsyncUnitOfWork)
+_COLLECTIONS = (list, tuple, set, frozenset, dict, deque)
+_WRAPPERS = (*_COLLECTIONS, types.MethodType, types.CellType, functools.partial)
+# These lead to much of the process, including the sessions of other threads.
+_OPAQUE_TYPES = (type, types.ModuleType, punq.Container, *_SESSIONS)
+_OPAQUE_PACKAGES = frozenset({"asyncio", "logging", "pragmatic_ddd_app", "sqlalchemy", "threading"})
 
 CallValues = Mapping[type, Callable[[], object]]
 Create = Callable[[punq.Container], object]
@@ -47,7 +64,7 @@ class Trial:
 
     @classmethod
     def run(cls, parent: punq.Container, values: CallValues, create: Create) -> Self:
-        """Create a service in a child container that provides the values only for that time."""
+        """Create a service in a child container that records which values it injects."""
         trial = cls()
         recorded = {key: functools.partial(trial._provide, values, key) for key in values}
         child = parent.child()
@@ -60,13 +77,9 @@ class Trial:
         return trial
 
     def _provide(self, values: CallValues, key: type) -> object:
-        if self._has_ended:
-            raise SubscriptionError(
-                f"a singleton that takes the punq.Container cannot resolve {key.__name__}, which "
-                "lasts for one event: register that service without a scope"
-            )
         value = values[key]()
-        self.used.append((key, value))
+        if not self._has_ended:  # a singleton may keep the container, and use it for every event
+            self.used.append((key, value))
         return value
 
 
@@ -78,9 +91,11 @@ class SingletonCheck:
 
     Attributes:
         passed: The services that need no further check.
+        warnings: The fix by problem, for shared objects that may or may not lose writes.
     """
 
     passed: set[Hashable] = attrs.Factory(set)
+    warnings: dict[str, str] = attrs.Factory(dict)
     _rejected: set[Hashable] = attrs.Factory(set)
     _kept_values: list[object] = attrs.Factory(list)
     _lock: contextlib.AbstractContextManager[object] = attrs.Factory(threading.RLock)
@@ -111,6 +126,9 @@ class SingletonCheck:
                 return None
             if second.error is None:
                 self.passed.add(service)
+                for problem in _sharing_problems(first, second, values):
+                    self.warnings[problem] = _SHARED_ADVICE
+                    _logger.warning("%s: %s", problem, _SHARED_ADVICE)
             return second
 
 
@@ -193,30 +211,60 @@ def _keeps_transient_service(first: Trial, second: Trial) -> bool:
     return any(type(holder) in old_classes for holder in holders if id(holder) not in old_ids)
 
 
+def _sharing_problems(first: Trial, second: Trial, values: CallValues) -> set[str]:
+    """Describe the objects of both trials that keep a session, or a container that provides one."""
+    old = _reachable(first.service)
+    # Both trials have the same session, so what is cached on it only appears to be shared.
+    of_call = _reachable([_attribute_values(provide()) for provide in values.values()])
+    kinds = {"a session": _SESSIONS, "the punq.Container": (_InjectedContainer,)}
+    return {
+        f"service {type(second.service).__qualname__}: all events share one "
+        f"{type(holder).__qualname__} that keeps {kind}, so no handler commits its writes"
+        for key, holder in _reachable(second.service).items()
+        if key in old and key not in of_call
+        for reference in _references(holder)
+        for kind, classes in kinds.items()
+        if issubclass(type(reference), classes)
+    }
+
+
 def _holders(service: object, values: Iterable[object]) -> list[object]:
-    """Follow a service's attributes, and return the objects that have one of the values."""
+    """Return the objects within a service that have one of the values as an attribute."""
     value_ids = set(map(id, values))
     if not value_ids:
         return []
-    holders = []
-    visited = set(value_ids)
+    return [
+        candidate
+        for key, candidate in _reachable(service).items()
+        if key not in value_ids and not value_ids.isdisjoint(map(id, _attribute_values(candidate)))
+    ]
+
+
+def _reachable(service: object) -> dict[int, object]:
+    """Return a service and all that it refers to, by ``id``."""
+    found: dict[int, object] = {}
     pending = [service]
     while pending:
         candidate = pending.pop()
-        if id(candidate) in visited:
-            continue
-        visited.add(id(candidate))
-        attributes = _attribute_values(candidate)
-        if not value_ids.isdisjoint(map(id, attributes)):
-            holders.append(candidate)
-        pending += attributes
-    return holders
+        if id(candidate) not in found:
+            found[id(candidate)] = candidate
+            pending += _references(candidate)
+    return found
+
+
+def _references(instance: object) -> Iterable[object]:
+    """Return an object's attributes, a collection's contents, or what a callable is bound to."""
+    cls = type(instance)  # isinstance would evaluate a proxy
+    if issubclass(cls, _OPAQUE_TYPES) or str(cls.__module__).partition(".")[0] in _OPAQUE_PACKAGES:
+        return ()
+    if type(instance) is types.FunctionType:
+        return instance.__closure__ or ()
+    read = gc.get_referents if issubclass(cls, _WRAPPERS) else _attribute_values
+    return filter(gc.is_tracked, read(instance))  # omits strings and numbers
 
 
 def _attribute_values(instance: object) -> list[object]:
     """Return the values of ``__dict__`` and the slots, without evaluating properties."""
-    if issubclass(type(instance), type | types.ModuleType | punq.Container):
-        return []
     try:
         state = object.__getstate__(instance)
     except Exception:  # noqa: BLE001  # a proxy may raise anything outside its context

@@ -1,16 +1,19 @@
 """Services never keep the session, unit of work or context of an earlier event."""
 
+import functools
 import gc
 import weakref
 
 import attrs
 import punq
 import pytest
+import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext
+from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
 from tests.adapters.app.shop import Paid, an_app, database
 
 
@@ -136,12 +139,70 @@ def test_the_check_does_not_use_up_an_argument(in_handler):
     in_handler(use)
 
 
-def test_a_singleton_with_the_container_cannot_resolve_the_startup_session(container, in_handler):
+def test_a_singleton_with_the_container_works_with_a_warning(container, in_handler, caplog):
     container.register(Mediator, scope=punq.Scope.singleton)
 
-    in_handler(lambda injected, _: injected.resolve(Mailer))
-    with pytest.raises(SubscriptionError, match="Container cannot resolve Session"):
-        in_handler(lambda injected, _: injected.resolve(Parcels))
+    def use(injected, _):
+        with injected.resolve(orm.Session) as session, session.begin():
+            assert session.scalar(sa.select(1)) == 1
+
+    in_handler(use)
+    in_handler(use)
+
+    assert "keeps the punq.Container" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda parcels: [parcels],
+        lambda parcels: {"parcels": (parcels,)},
+        lambda parcels: parcels.__repr__,
+        lambda parcels: functools.partial(repr, parcels),
+        lambda parcels: lambda: parcels,
+    ],
+    ids=["list", "dict", "method", "partial", "closure"],
+)
+def test_a_singleton_that_keeps_a_repository_indirectly_is_rejected(app, container, wrap):
+    class Singleton:
+        def __init__(self, parcels: Parcels):
+            self.wrapped = wrap(parcels)
+
+    container.register(Singleton, scope=punq.Scope.singleton)
+    subscribe(app, container, service_class(parcels=Parcels, singleton=Singleton))
+
+    with pytest.raises(SubscriptionError, match="depends on a singleton"), app:
+        pass
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_singleton_with_its_own_session_causes_a_warning(app, container, caplog, durable):
+    container.register(orm.Session, instance=orm.Session())
+    container.register(Parcels, scope=punq.Scope.singleton).resolve(Parcels)
+    metadata = sa.MetaData()
+    app = an_app(app.engine, metadata=metadata, container=container, durable=durable)
+    metadata.create_all(app.engine)
+    subscribe(app, container, Packing)
+
+    assert "keeps a session" in str(app.run_checks(skip=set(CHECKS) - {"subscribers"}))
+    caplog.clear()
+    with app:
+        assert "keeps a session" in caplog.text
+
+
+def test_objects_that_are_safe_to_share_cause_no_warning(app, container, caplog):
+    thread_sessions = orm.scoped_session(orm.sessionmaker(), scopefunc=int)
+    thread_sessions()
+
+    class Service:
+        def __init__(self, session: orm.Session, work: IUnitOfWork, mediator: Mediator):
+            cached = session.info.setdefault("parcels", Parcels(session))
+            self.parts = [app, thread_sessions, work, mediator, cached]
+
+    subscribe(app, container, Service)
+
+    with app:
+        assert "keeps" not in caplog.text
 
 
 def test_an_injected_container_is_freed_with_its_session_and_instances(in_handler):
