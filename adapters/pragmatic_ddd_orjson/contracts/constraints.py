@@ -32,6 +32,11 @@ _ATTRS_VALIDATORS: dict[str, Callable[[Any], object]] = {
     "pattern": validators.matches_re,
     "in": validators.in_,
 }
+# The prefix for the constraints in each argument.
+_ATTRS_DEEP_VALIDATORS: dict[Callable[..., object], tuple[str, ...]] = {
+    validators.deep_iterable: ("items.", ""),
+    validators.deep_mapping: ("keys.", "items.", ""),
+}
 _ATTRS_WRAPPERS: tuple[type, ...] = (
     type(validators.and_()),
     type(validators.optional(validators.and_())),
@@ -71,12 +76,21 @@ def attrs_constraints(validator: Any) -> Constraints:  # noqa: ANN401  # any cal
     found: Constraints = {}
     if not attrs.has(type(validator)):
         return found
-    for argument in attrs.astuple(validator, recurse=False):
+    # The validators' classes are private, so one is recognized by building an equal one.
+    arguments = attrs.astuple(validator, recurse=False)
+    for build_deep, prefixes in _ATTRS_DEEP_VALIDATORS.items():
+        with contextlib.suppress(TypeError, ValueError):
+            if build_deep(*arguments) == validator:
+                return {
+                    prefix + name: limit
+                    for prefix, argument in zip(prefixes, arguments, strict=True)
+                    for name, limit in attrs_constraints(argument).items()
+                }
+    for argument in arguments:
         if isinstance(validator, _ATTRS_WRAPPERS):
             for wrapped in argument if isinstance(argument, list | tuple) else [argument]:
                 found |= attrs_constraints(wrapped)
             continue
-        # The validators' classes are private, so one is recognized by building an equal one.
         for name, build in _ATTRS_VALIDATORS.items():
             with contextlib.suppress(TypeError, re.error):
                 if build(argument) == validator:

@@ -62,6 +62,8 @@ def tree(**options):
 
 
 Short = Annotated[str, Field(max_length=5)]
+SHORT = validators.max_len(5)
+ANYTHING = validators.instance_of(object)
 STRICTER = {
     "new limit": (model(), model(max_length=5)),
     "lower maximum": (model(max_length=9), model(max_length=5)),
@@ -79,6 +81,18 @@ STRICTER = {
     "attrs wrappers": (
         attrs_class(),
         attrs_class(validator=validators.optional([validators.max_len(5)])),
+    ),
+    "attrs items": (
+        attrs_class(list[str], validator=SHORT),
+        attrs_class(list[str], validator=validators.deep_iterable(SHORT, SHORT)),
+    ),
+    "attrs keys": (
+        attrs_class(dict[str, str], validator=validators.deep_mapping(ANYTHING, SHORT)),
+        attrs_class(dict[str, str], validator=validators.deep_mapping(SHORT, SHORT)),
+    ),
+    "attrs values": (
+        attrs_class(dict[str, str], validator=SHORT),
+        attrs_class(dict[str, str], validator=validators.deep_mapping(ANYTHING, SHORT, SHORT)),
     ),
     "attrs choices": (
         attrs_class(validator=validators.in_({"a", "b"})),
