@@ -19,7 +19,7 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
-from pragmatic_ddd_sqlalchemy.operations.resend_review import KnownConsumers, PurgedInbox
+from pragmatic_ddd_sqlalchemy.operations.resend_review import KnownConsumers, KnownInbox
 
 
 @attrs.frozen
@@ -49,23 +49,24 @@ class Administration:
 
     def consumers(self) -> KnownConsumers:
         """Return how long the application's subscribers recognize a duplicate."""
-        has_broker = self.wiring.messaging.has_broker
-        if (durable := self.subscriptions.durable) is not None:
-            retentions = {durable.group: durable.config.retention} if durable.group else {}
-            return KnownConsumers(durable_retentions=retentions, has_broker=has_broker)
+        durable = self.subscriptions.durable
         config = self.subscriptions.inbox
+        context = self.subscriptions.context
         inboxes = [
-            PurgedInbox(
-                table=self.subscriptions.context.inbox_table,
+            KnownInbox(
+                table=context.inbox_table,
+                watermarks=context.watermark_table if subscription.inbox == "watermark" else None,
                 subscriber=stored_name(config.namespace, subscription.name),
                 event_types=subscribed_names([subscription]),
                 retention=config.retention,
-                has_watermark=subscription.inbox == "watermark",
+                durable_key=(durable.group, subscription.name) if durable else None,
             )
             for subscription in self.subscriptions.declared
-            if config.retention and subscription.inbox and not subscription.has_custom_inbox
+            if subscription.inbox and not subscription.has_custom_inbox
         ]
-        return KnownConsumers(inboxes=inboxes, has_broker=has_broker)
+        retentions = {durable.group: durable.config.retention} if durable and durable.group else {}
+        has_broker = self.wiring.messaging.has_broker
+        return KnownConsumers(durable_retentions=retentions, inboxes=inboxes, has_broker=has_broker)
 
     def timer_rows(self) -> TimerRows:
         if (durable := self.subscriptions.durable) is not None:

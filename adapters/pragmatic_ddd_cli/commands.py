@@ -576,6 +576,11 @@ def _purge_outbox(
 ) -> None:
     operations = target.operations
     outbox = operations.store.table
+    if target.app is None and target.transaction(
+        lambda connection: sa.inspect(connection).has_table("outbox_archive", outbox.schema)
+    ):
+        problem = "this database has an outbox_archive table: pass --app, so that rows are archived"
+        raise CommandError(problem, USAGE_ERROR)
     if operations.store.archive is None:
         archive = target.transaction(functools.partial(find_archive, outbox))
         if archive is not None:

@@ -60,10 +60,13 @@ def find_archive(outbox: sa.Table, connection: sa.Connection) -> sa.Table | None
     outboxes = {table for table, index in indexes if index == f"{table}_hindered"}
     if outboxes <= {outbox.name}:
         return next(iter(archives.values()), None)
-    default = archives.get(_DEFAULT_ARCHIVE)
-    if default is None or outbox.name != outbox_message.name:
-        return None
-    return None if _holds_only_other_aggregates(default, outbox, connection) else default
+    for archive in archives.values():
+        is_own = _holds_own_aggregates(archive, outbox, connection)
+        if is_own is None:
+            is_own = (outbox.name, archive.name) == (outbox_message.name, _DEFAULT_ARCHIVE)
+        if is_own:
+            return archive
+    return None
 
 
 def describe_unused(archive: sa.Table, outbox: sa.Table) -> str:
@@ -96,19 +99,22 @@ class ArchiveGuard:
         return archive is None
 
 
-def _holds_only_other_aggregates(
+def _holds_own_aggregates(
     archive: sa.Table, outbox: sa.Table, connection: sa.Connection
-) -> bool:
+) -> bool | None:
+    """Return whether both tables share an aggregate type; ``None`` if empty or unreadable."""
     oldest = sa.select(outbox.c.aggregate_type).order_by(outbox.c.id).limit(_SAMPLED_ROWS)
-    own_types = set(connection.scalars(oldest))
+    # Every service's recurring events have the same aggregate type.
+    is_built_in = outbox.c.aggregate_type.startswith("pragmatic-ddd.")
+    own_types = set(connection.scalars(oldest.where(~is_built_in)))
     any_row = sa.select(archive.c.id).limit(1)
     own_row = any_row.where(archive.c.aggregate_type.in_(own_types))
     try:
         with connection.begin_nested():
             if not own_types or connection.scalar(any_row) is None:
-                return False
-            return connection.scalar(own_row) is None
+                return None
+            return connection.scalar(own_row) is not None
     except DBAPIError as error:
         if not is_denied(error):  # a relay needs only INSERT on its archive
             raise
-        return False
+        return None

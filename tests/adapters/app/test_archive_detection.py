@@ -7,6 +7,8 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
+from pragmatic_ddd_app.durable import recurring
+from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
     make_sqlite_safe,
@@ -63,12 +65,15 @@ def test_an_archive_protects_only_its_own_outbox(engine, outbox, archive):
     assert send_and_purge(new_store(engine, outbox)) == 0
     assert send_and_purge(archiving) == 2
     assert send_and_purge(new_store(engine, outbox)) == 0
-    assert send_and_purge(other_service) == 1
+    assert send_and_purge(other_service, "billing.invoice") == 1
 
 
-def test_the_default_archive_can_belong_to_an_outbox_with_another_name(engine):
-    send_and_purge(new_store(engine, "billing_outbox", archive="outbox_archive"), "billing.invoice")
+@pytest.mark.parametrize("archive", ["outbox_archive", "history"])
+def test_an_archive_is_recognized_by_its_aggregate_types(engine, archive):
+    new_store(engine)
+    send_and_purge(new_store(engine, "billing_outbox", archive=archive), "billing.invoice")
 
+    assert send_and_purge(new_store(engine, "billing_outbox"), "billing.invoice") == 0
     assert send_and_purge(new_store(engine)) == 1
 
 
@@ -81,6 +86,22 @@ def test_an_archive_protects_only_its_own_schema(engine):
 
     assert send_and_purge(new_store(engine)) == 1
     assert send_and_purge(new_store(translated)) == 0
+
+
+@pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
+def test_the_command_needs_an_application_even_if_the_default_archive_is_empty(engine, capsys):
+    new_store(engine)
+    new_store(engine, "billing_outbox", archive="outbox_archive")
+    target = ["--database", str(engine.url), "--table", "billing_outbox"]
+
+    assert main(["purge", *target, "--older-than", "0s", "--yes"]) == 2
+    assert "pass --app" in capsys.readouterr().err
+
+
+def test_recurring_events_do_not_identify_an_archive(engine):
+    send_and_purge(new_store(engine, archive="outbox_archive"), recurring.AGGREGATE_TYPE)
+
+    assert send_and_purge(new_store(engine, "billing_outbox"), recurring.AGGREGATE_TYPE) == 1
 
 
 def test_doctor_warns_about_a_relay_without_the_archive(engine):

@@ -154,6 +154,34 @@ def test_an_inbox_with_a_retention_is_checked_too(engine, inbox, expected):
         service.resend()
 
 
+@on_every_database
+def test_the_inbox_of_a_durable_subscriber_covers_the_events_that_it_has_recorded(engine):
+    service = Service(engine, settings={"inbox.namespace": "shop"})
+    service.app.subscriber("billing", event_type=Paid, inbox="watermark")(lambda *_: None)
+    recorded = {"subscriber": "namespace:shop:billing", "handled_at": days_ago(8)}
+    service.sent("before the inbox was added", 20, aggregate_type="order")
+    service.sent("unversioned", 8, aggregate_version=None)
+    service.insert("inbox_message", message_id="unversioned", **recorded)
+    service.sent("versioned", 8, aggregate_type="order", aggregate_id="1")
+    service.insert("inbox_watermark", aggregate_type="order", aggregate_id="1", **recorded)
+
+    with pytest.raises(ConfigurationError, match="may handle 1 event "):
+        service.resend()
+    assert service.resend(days=9) == 2
+
+
+def test_a_durable_subscriber_with_an_inbox_has_the_longer_of_both_retentions(engine):
+    service = Service(engine, settings={"inbox.retention": "10d"})
+    service.app.subscriber("billing", event_type=Paid, inbox=True)(lambda *_: None)
+    for message_id, days in {"expired": 11, "kept": 8}.items():
+        service.sent(message_id, days)
+        service.insert("inbox_message", message_id=message_id, handled_at=days_ago(days))
+
+    with pytest.raises(ConfigurationError, match="may handle 1 event "):
+        service.resend()
+    assert service.resend(days=9) == 1
+
+
 def test_consumers_in_other_databases_cause_only_a_warning(engine, caplog):
     service = Service(engine, durable=False)
     service.sent("old", 8)
