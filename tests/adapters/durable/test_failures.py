@@ -8,9 +8,11 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
+    OutboxStoreError,
 )
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater
+from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,
@@ -274,3 +276,21 @@ def test_a_database_outage_uses_no_attempts(database, new_engine):
             eventually(lambda: states(database) == [("DONE", 0)] * 3)
             eventually(lambda: app.health().components["subscribers"].is_ready)
     assert (sorted(notes(database)), len(mails)) == (["given", "own"], 1)
+
+
+def test_a_batch_is_not_repeated_if_marking_it_as_done_fails(app, database, monkeypatch):
+    def lose_connection(_store, _deliveries):
+        raise OutboxStoreError("the connection was lost")
+
+    monkeypatch.setattr(SqlAlchemyDeliveryStore, "complete", lose_connection)
+    batches = []
+
+    @app.subscriber("index", batch_size=10)
+    def index(events: list[Step]):
+        batches.append([event.label for event in events])
+
+    publish(app, "a1 a2 a3")
+    with app:
+        assert app.wait_until_idle(PATIENCE)
+    assert batches == [["a1", "a2", "a3"]]
+    assert states(database) == [("DONE", 0)] * 3

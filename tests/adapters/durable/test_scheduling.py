@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import datetime as dt
 import threading
 
 import pytest
@@ -9,6 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd.application.durable import monitor
 from pragmatic_ddd_app import MessageContext, Retry
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
@@ -191,3 +193,39 @@ def test_a_hanging_handler_is_reported_and_keeps_no_other_aggregate(database, ne
         eventually(lambda: "has been handling event" in caplog.text)
         eventually(lambda: rows(database, claimed) == [(1, 3)])
         assert "1 slow handler" in app.health().components["subscribers"].detail
+
+
+def test_a_batch_ends_before_an_event_for_another_handler(app):
+    batches = []
+
+    @app.subscriber("index", batch_size=10)
+    def index_steps(events: list[Step]):
+        batches.append(("steps", [event.label for event in events]))
+
+    @app.subscriber("index", batch_size=10)
+    def index_echoes(events: list[Echo]):
+        batches.append(("echoes", [event.label for event in events]))
+
+    publish(app, "a1 a2")
+    publish(app, "a3", Echo)
+    publish(app, "a4")
+    with app:
+        assert app.wait_until_idle(PATIENCE)
+    assert batches == [("steps", ["a1", "a2"]), ("echoes", ["a3"]), ("steps", ["a4"])]
+
+
+def test_a_subscriber_that_becomes_unserved_after_the_start_is_reported(
+    app, database, new_engine, caplog, monkeypatch
+):
+    monkeypatch.setattr(monitor, "HEARTBEAT_INTERVAL", 50 * MILLISECOND)
+    previous_release = an_app(new_engine())
+    previous_release.subscriber("audit", event_type=Step)(lambda _: None)
+    with previous_release:
+        pass
+    app.subscriber("ship", event_type=Step)(lambda _: None)
+    with app:
+        assert "subscribers remove" not in caplog.text
+        change(database, TABLES.subscriptions, served_at=dt.datetime.now(dt.UTC) - HOUR)
+        eventually(lambda: "subscribers remove 'audit'" in caplog.text)
+    served_at = dict(rows(database, "SELECT subscriber, served_at FROM durable_subscription"))
+    assert served_at["ship"] > served_at["audit"]

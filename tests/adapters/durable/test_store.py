@@ -418,3 +418,28 @@ def test_the_ddl_matches_the_metadata_and_a_missing_index_is_reported(name, tmp_
             OutboxSchemaError, match="missing unique index durable_delivery_message"
         ):
             validate_schema(engine, tables.deliveries)
+
+
+@on_every_database
+def test_a_batch_that_needs_several_inserts_is_stored_completely(store):
+    payload = b'{"text": "%s"}' % (b"x" * 90_000)
+    store.store(events("a1 a2 a3 a4 a5", payload=payload))
+    assert labels(claim(store)) == "a1 a2 a3 a4 a5"
+
+
+def test_a_dependent_does_not_wait_for_a_subscriber_of_another_group(store, transactions):
+    other_group = SqlAlchemyDeliveryStore(transactions, TABLES, "warehouse", HOUR)
+    other_group.register([SHIP])
+    other_group.store(events("a1"))
+    store.register([attrs.evolve(MAIL, depends_on=["ship"])])
+    store.store(events("a1"))
+    finish(store, claim(store))
+    assert labels(claim(store, "mail", depends_on=["ship"])) == "a1"
+
+
+@pytest.mark.parametrize("former_option", [{"delay": HOUR}, {"is_ordered": False}])
+def test_a_changed_option_applies_to_new_events(store, former_option):
+    store.register([attrs.evolve(MAIL, **former_option)])
+    store.register([MAIL])
+    store.store(events("a1 a2"))
+    assert [labels([queue]) for queue in claim(store, "mail")] == ["a1 a2"]

@@ -234,3 +234,13 @@ def test_a_missing_timer_table_is_named(new_engine):
     Parcel.__table__.create(app.engine)
     with pytest.raises(OutboxStoreError, match="durable_timer does not exist: create it"):
         add(app, "a")
+
+
+def test_a_changed_time_zone_moves_the_timer_of_a_recurring_event(new_engine):
+    for timezone, hour_in_utc in [("UTC", 3), ("Asia/Tokyo", 18)]:
+        app = an_app(new_engine())
+        event = Step(aggregate_id="report", label="daily")
+        app.recurring("report", "0 3 * * *", timezone=timezone, event=event)
+        with app:
+            (timer,) = app.timers.search().entries
+        assert timer.due_at.hour == hour_in_utc
