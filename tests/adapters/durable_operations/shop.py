@@ -42,5 +42,9 @@ class Shop:
     def backdate(self, table, column, *where):
         change(self.engine, table, *where, **{column: dt.datetime.now(dt.UTC) - HOUR})
 
+    def store_without_subscribers(self):
+        """Return the store of a process that declares nothing, and so restores no subscription."""
+        return SqlAlchemyDeliveryStore(self.transactions, TABLES, GROUP, HOUR)
+
     def stop_serving(self, *where):
         self.backdate(TABLES.subscriptions, "served_at", *where)

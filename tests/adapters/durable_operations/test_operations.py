@@ -150,7 +150,7 @@ def test_a_removal_waits_for_processes_and_then_leaves_no_rows(shop):
 
     def store_one_more(count):
         if count == 1:  # after the last batch
-            shop.store.store(events("d1"))
+            shop.store_without_subscribers().store(events("d1"))
 
     assert shop.ship.remove(dry_run=True) == 3
     assert shop.ship.remove(on_progress=store_one_more) == 4
@@ -171,4 +171,4 @@ def test_removing_an_event_type_releases_successors_and_keeps_a_live_claim(shop)
     assert labels(claim(shop.store)) == "b2"
     finish(shop.store, running)
     assert labels(claim(shop.store)) == "a3"
-    assert shop.store.event_types() == {"step"}
+    assert shop.store_without_subscribers().event_types() == {"step"}

@@ -38,7 +38,7 @@ def test_a_stuck_saga_leads_to_its_state_error_chain_and_timeout(new_engine):
     with app:
         send(app, Begun, "later+<b>", "old/1")
         send(app, Begun, "", "young")
-        send(app, Moved, "fail", "old/1")
+        failed = send(app, Moved, "fail", "old/1")
         idle(app)
         past = dt.datetime.now(dt.UTC) - 2 * HOUR
         change(app.engine, sagas, sagas.c.saga_key == "old/1", status_at=past)
@@ -53,6 +53,9 @@ def test_a_stuck_saga_leads_to_its_state_error_chain_and_timeout(new_engine):
         assert "Replay 1 event?" in visitor.click(page, "Replay").text
         assert "durable.begun" in visitor.click(page, "Show chain").text
         assert "is due now" in visitor.submit(visitor.click(page, "Fire")).text
+        idle(app)
+        assert "timeout" not in logs(app.engine)["old/1"]  # it waits for the dead letter
+        app.subscribers.named("durable.trip").skip([failed.event_id], by="ops", reason="a test")
         idle(app)
     assert "timeout" in logs(app.engine)["old/1"]
 
