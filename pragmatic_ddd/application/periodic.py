@@ -2,6 +2,7 @@
 
 import datetime as dt
 import math
+import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -133,18 +134,24 @@ class Purge:
     """
 
     delete_batch: Callable[[int], int]
+    # A batch whose rows the other thread has just deleted would look like the last one.
+    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def step(self) -> dt.timedelta:
         """Delete one batch, and return a delay that leaves half of the time to other work."""
         started = time.monotonic()
-        if self.delete_batch(_PURGE_BATCH_SIZE) < _PURGE_BATCH_SIZE:
+        if self._delete() < _PURGE_BATCH_SIZE:
             return PURGE_INTERVAL
         return dt.timedelta(seconds=time.monotonic() - started)
 
     def finish(self, is_stopped: Callable[[], bool]) -> None:
         """Delete all old rows, for a process that is about to exit."""
-        while not is_stopped() and self.delete_batch(_PURGE_BATCH_SIZE):
+        while not is_stopped() and self._delete():
             pass
+
+    def _delete(self) -> int:
+        with self._lock:
+            return self.delete_batch(_PURGE_BATCH_SIZE)
 
 
 @attrs.define(eq=False)

@@ -54,11 +54,14 @@ class ReceivedEvent:
         message: The event in its stored form.
         addressee: The intended recipients.
         topic: The topic that it came from, or an empty string if unknown.
+        has_stable_aggregate_id: False if a decoder generates another one for each copy of the
+            message. Added in 0.4.
     """
 
     message: OutboxMessage
     addressee: Addressee = EVERYBODY
     topic: str = ""
+    has_stable_aggregate_id: bool = True
 
 
 @attrs.define(eq=False)

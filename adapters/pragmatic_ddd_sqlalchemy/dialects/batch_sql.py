@@ -50,14 +50,13 @@ class BatchStatement:
 
     sql: TableSql
 
-    def execute(self, connection: sa.Connection, rows: Sequence[Values]) -> None:
-        """Apply the statement to each row."""
+    def execute(self, connection: sa.Connection, rows: Sequence[Values]) -> int:
+        """Apply the statement to each row, and return the driver's row count."""
         statement = self.sql.on(connection)
         if ":batch" in statement.text:
-            for batch in batches(rows):
-                statement.execute(connection, {"batch": batch})
-        elif rows:
-            statement.execute_many(connection, rows)
+            results = [statement.execute(connection, {"batch": batch}) for batch in batches(rows)]
+            return sum(result.rowcount for result in results)
+        return statement.execute_many(connection, rows).rowcount if rows else 0
 
 
 def as_dicts(result: "sa.CursorResult[*tuple[Any, ...]]") -> list[dict[str, Any]]:

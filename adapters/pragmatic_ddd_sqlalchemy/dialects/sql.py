@@ -80,11 +80,11 @@ class Sql:
 
     def execute_many(
         self, connection: sa.Connection, parameters: Sequence[Mapping[str, object]]
-    ) -> None:
+    ) -> "sa.CursorResult[*tuple[Any, ...]]":
         """Execute the statement once for each set of parameters."""
         compiled = self._for(connection.dialect)
         text = self._translated(compiled, connection)
-        connection.exec_driver_sql(text, [compiled.bind(one) for one in parameters])
+        return connection.exec_driver_sql(text, [compiled.bind(values) for values in parameters])
 
     def text_for(self, dialect: sa.Dialect) -> str:
         """Return the SQL for a dialect's driver, without schema translation."""

@@ -20,6 +20,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names, time_text
 from pragmatic_ddd_sqlalchemy.durable.deduplication import Deduplicator
+from pragmatic_ddd_sqlalchemy.durable.late_copies import LateCopies
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryMessage, QueueKey
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
@@ -66,7 +67,10 @@ class _NewDelivery(DeliveryMessage):
 class Appender:
     """Inserts deliveries in the caller's transaction."""
 
-    def __init__(self, tables: DurableTables, deduplicator: Deduplicator) -> None:
+    def __init__(
+        self, tables: DurableTables, deduplicator: Deduplicator, outbox: sa.Table | None
+    ) -> None:
+        self._outbox = outbox
         self._table = tables.deliveries
         queues = BatchSql(tables.queues)
         deliveries = BatchSql(tables.deliveries)
@@ -98,21 +102,28 @@ class Appender:
         events: Sequence[ReceivedEvent],
         registered: Mapping[str, Sequence[Registration]],
     ) -> Iterator[_NewDelivery]:
-        columns = [_columns_of(connection, event.message) for event in events]
-        known = self._deduplicator.read(connection, group.name, [event.message for event in events])
+        messages = [event.message for event in events]
+        columns = [_columns_of(connection, message) for message in messages]
+        known = self._deduplicator.read(connection, group.name, messages)
+        late_copies = LateCopies(connection, self._table, self._outbox)
+        late_copies.find_resent(messages)
         now = time_text(connection, group.now)
         for index, (event, values) in enumerate(zip(events, columns, strict=True)):
             addressee = event.addressee
             registrations = _addressed(registered[event.message.event_type], addressee)
             # Distinct times make claims follow the order of arrival.
             arrived_at = group.now - dt.timedelta(microseconds=len(events) - index)
-            for registration, message, is_repeated in known.recipients(
-                event.message, registrations
-            ):
+            for registration, message, is_repeated in known.recipients(event, registrations):
                 subscriber = registration.subscriber
                 key = _queue_key(group.name, registration, message)
-                may_be_late = is_repeated and addressee.subscriber is None
-                if may_be_late and self._is_overtaken(connection, key, message, subscriber):
+                is_for_all = addressee.subscriber is None
+                if is_for_all and late_copies.is_late(message, key, is_repeated=is_repeated):
+                    _logger.warning(
+                        "event %s has been sent again, and is withheld from subscriber %r, which "
+                        "already has later events of its aggregate",
+                        message.message_id,
+                        subscriber,
+                    )
                     continue
                 # The broker has already delayed a copy from before the switch to durable=True.
                 has_waited = addressee.consumer_group and addressee.subscriber == subscriber
@@ -134,26 +145,6 @@ class Appender:
                     "due_at": time_text(connection, due_at),
                     "status_at": now,
                 }
-
-    def _is_overtaken(
-        self, connection: sa.Connection, key: str, message: OutboxMessage, subscriber: str
-    ) -> bool:
-        """Return whether a subscriber already has a later event than this repeated one."""
-        if message.aggregate_version is None:
-            return False
-        columns = self._table.c
-        position = sa.tuple_(columns.aggregate_version, columns.event_index)
-        is_later = position > (message.aggregate_version, message.event_index)
-        query = sa.select(columns.id).where(columns.queue_key == key, is_later).limit(1)
-        if connection.execute(query).first() is None:
-            return False
-        _logger.warning(
-            "event %s has been sent again, and is withheld from subscriber %r, which already has "
-            "later events of its aggregate",
-            message.message_id,
-            subscriber,
-        )
-        return True
 
     def _number(self, connection: sa.Connection, rows: Sequence[_NewDelivery]) -> None:
         """Lock the queues, and set each row's ``seq``."""

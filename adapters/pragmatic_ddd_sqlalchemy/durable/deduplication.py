@@ -9,13 +9,14 @@ import enum
 import logging
 import uuid
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple, TypedDict
 
 import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.periodic import Reminder
+from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql
@@ -63,6 +64,7 @@ class Deduplicator:
 
     Attributes:
         event_names: For each name and alias that this process knows, all names of that event.
+        stored: Selects deliveries by message id.
         reminder: Limits the warnings about events that were stored under a derived id.
     """
 
@@ -70,67 +72,57 @@ class Deduplicator:
         self,
         deliveries: sa.Table,
         event_names: Mapping[str, Collection[str]],
-        outbox: sa.Table | None,
     ) -> None:
         self.event_names = event_names
         self.reminder = Reminder()
         self.stored = BatchSql(deliveries).select(
             _StoredEvent, by="message_id", index=MESSAGE_INDEX
         )
-        self._resent = None
-        if outbox is not None:
-            # A row that is being sent has a receipt only if it has been sent before.
-            self._resent = sa.select(outbox.c.message_id).where(
-                outbox.c.message_id.in_(sa.bindparam("ids")), outbox.c.receipt.is_not(None)
-            )
 
     def read(
         self, connection: sa.Connection, group: str, messages: Sequence[OutboxMessage]
     ) -> "KnownEvents":
         """Return what is stored under the ids of a batch."""
         known = KnownEvents(self, connection, group)
-        known.load(message.message_id for message in messages)
-        versioned = [message.message_id for message in messages if message.aggregate_version]
-        if self._resent is not None and versioned:
-            known.resent.update(connection.scalars(self._resent, {"ids": versioned}))
+        known.load(messages)
         return known
 
 
 @attrs.define(eq=False)
 class KnownEvents:
-    """The events under the ids of one batch, including the batch's own earlier events.
-
-    Attributes:
-        resent: The ids that an outbox without a broker is sending again.
-    """
+    """The events under the ids of one batch, including the batch's own earlier events."""
 
     _deduplicator: Deduplicator
     _connection: sa.Connection
     _group: str
-    resent: set[str] = attrs.field(factory=set, init=False)
     # By message id and subscriber.
     _events: dict[str, dict[str, _StoredEvent]] = attrs.field(
         factory=lambda: defaultdict(dict), init=False
     )
 
-    def load(self, message_ids: Iterable[str]) -> None:
-        """Read the group's deliveries with these ids."""
+    def load(self, messages: Sequence[OutboxMessage]) -> None:
+        """Read the group's deliveries that may hold these events."""
+        message_ids = {message.message_id for message in messages}
+        # Always, because the event that had the id first may have been purged.
+        for message in messages:
+            message_ids.update(self._derived_ids(message))
         keys = [{"message_id": message_id} for message_id in message_ids]
         for row in self._deduplicator.stored.fetch(self._connection, keys):
             if row["consumer_group"] == self._group:
                 self._events[row["message_id"]][row["subscriber"]] = row
 
     def recipients(
-        self, message: OutboxMessage, registrations: Sequence[Registration]
+        self, event: ReceivedEvent, registrations: Sequence[Registration]
     ) -> Iterator[Recipient]:
         """Yield the subscribers that do not have this event, and note that they now do."""
+        message = event.message
         stored = self._events[message.message_id]
-        matches = {name: self._compare(message, event) for name, event in stored.items()}
+        matches = {name: self._compare(event, row) for name, row in stored.items()}
         served = {name for name, match in matches.items() if match is not _Match.DIFFERENT}
         colliding = _with_dependencies(matches.keys() - served, registrations)
-        if colliding:
-            served |= self._served_under_derived_id(message)
-        is_repeated = bool(served) or message.message_id in self.resent
+        for derived_id in self._derived_ids(message):
+            served.update(self._events[derived_id])
+        is_repeated = bool(served)
         for registration in registrations:
             subscriber = registration.subscriber
             if matches.get(subscriber) is _Match.UNCERTAIN:
@@ -143,7 +135,8 @@ class KnownEvents:
             self._add(copy, subscriber)
             yield Recipient(registration, copy, is_repeated)
 
-    def _compare(self, message: OutboxMessage, stored: _StoredEvent) -> _Match:
+    def _compare(self, event: ReceivedEvent, stored: _StoredEvent) -> _Match:
+        message = event.message
         names = self._deduplicator.event_names
         is_same_type = stored["event_type"] in self._names_of(message)
         if not is_same_type and message.event_type in names and stored["event_type"] in names:
@@ -151,16 +144,14 @@ class KnownEvents:
         # A copy that is published without an outbox has no aggregate type, and may name only one
         # part of a composite key.
         is_comparable = bool(message.aggregate_type) == bool(stored["aggregate_type"])
-        if message.aggregate_id != stored["aggregate_id"]:
+        if event.has_stable_aggregate_id and message.aggregate_id != stored["aggregate_id"]:
             return _Match.DIFFERENT if is_comparable else _Match.UNCERTAIN
         is_renamed = is_comparable and message.aggregate_type != stored["aggregate_type"]
         # A name that this process does not know may be an alias in another release.
         return _Match.SAME if is_same_type and not is_renamed else _Match.UNCERTAIN
 
-    def _served_under_derived_id(self, message: OutboxMessage) -> set[str]:
-        derived_ids = [_derived_id(message, name) for name in self._names_of(message)]
-        self.load(derived_ids)
-        return {subscriber for derived_id in derived_ids for subscriber in self._events[derived_id]}
+    def _derived_ids(self, message: OutboxMessage) -> list[str]:
+        return [_derived_id(message, name) for name in self._names_of(message)]
 
     def _names_of(self, message: OutboxMessage) -> Collection[str]:
         return self._deduplicator.event_names.get(message.event_type, (message.event_type,))

@@ -75,9 +75,9 @@ class SagaRows:
         values = {"status": status, "status_at": now, "updated_at": now, "early": 0}
         connection.execute(unfinished, {"key": owner_key, **values})
 
-    def delete(self, connection: sa.Connection, owner_keys: Collection[str]) -> None:
-        """Delete instances."""
-        self._delete.execute(connection, [{"owner_key": key} for key in owner_keys])
+    def delete(self, connection: sa.Connection, owner_keys: Collection[str]) -> int:
+        """Delete instances, and return their number."""
+        return self._delete.execute(connection, [{"owner_key": key} for key in owner_keys])
 
     def backlogs(
         self, connection: sa.Connection, outbox: str, names: Collection[str], now: dt.datetime
@@ -126,5 +126,4 @@ class SagaRows:
         candidates = [{"owner_key": key} for key in connection.scalars(query.limit(limit))]
         locked = self._try_lock.fetch(connection, candidates)
         keys = [row["owner_key"] for row in locked if utc(row["updated_at"]) <= before]
-        self.delete(connection, keys)
-        return len(keys)
+        return self.delete(connection, keys)

@@ -81,7 +81,7 @@ class SqlAlchemyDeliveryStore:
         self._subscriptions = SubscriptionRows(tables.subscriptions, group, clock)
         self._queues = QueueRows(tables)
         self._appender = Appender(
-            tables, Deduplicator(tables.deliveries, event_names or {}, outbox)
+            tables, Deduplicator(tables.deliveries, event_names or {}), outbox
         )
         self._claimer = Claimer(tables, self._subscriptions, self._queues, lease, self._outages)
         self._delete = BatchSql(tables.deliveries).delete()
@@ -208,8 +208,9 @@ class SqlAlchemyDeliveryStore:
                 old = old.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", name)
             # Without a lock, which on MySQL would also cover the first row after each range.
             rows = as_rows(DeliveryId, connection.execute(old.limit(batch_size)))
-            self._delete.execute(connection, sorted(rows, key=lambda row: row["id"]))
-            return len(rows)
+            deleted = self._delete.execute(connection, sorted(rows, key=lambda row: row["id"]))
+            # Another process may have deleted some. If a policy protects all, the caller must stop.
+            return len(rows) if deleted else 0
 
         return self._write(purge)
 

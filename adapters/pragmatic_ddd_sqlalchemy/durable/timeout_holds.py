@@ -8,13 +8,15 @@ for due timers pass over it while that delivery is unfinished, so waiting needs 
 """
 
 import datetime as dt
+import math
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.durable.decoding import is_invalid_event
+from pragmatic_ddd.application.events.decoding_errors import is_invalid_event
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -32,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import utc
 
 T = TypeVar("T")
+_Identity = tuple[int, str, str]  # row id, saga and message id, because either id can be reused
 
 # Part of the stored format: the message id follows it.
 HELD_PREFIX = "waits for event "
@@ -39,6 +42,7 @@ HELD_PREFIX = "waits for event "
 _UNFINISHED = (DeliveryStatus.PENDING, DeliveryStatus.RETRYING, DeliveryStatus.FAILED)
 _IDS_PER_PAGE = 50_000
 _MESSAGES_PER_PAGE = 100
+_DECODING_RETRY_SECONDS = 10.0
 
 
 class ISagaKeys(Protocol):
@@ -62,7 +66,7 @@ class _UnfinishedDelivery(DeliveryId):
     created_at: StoredTime
 
 
-class _SagaMessage(DeliveryMessage):
+class _SagaMessage(DeliveryId, DeliveryMessage):
     subscriber: str
 
 
@@ -73,7 +77,9 @@ class _StoredEvent(NamedTuple):
 
 class _Correlation(NamedTuple):
     key: str | None = None
+    likely_key: str | None = None
     is_timer: bool = False
+    expires_at: float = math.inf  # on the monotonic clock
 
 
 @attrs.frozen
@@ -111,18 +117,18 @@ class TimeoutHolds:
     group: str
     sagas: Mapping[str, ISagaKeys]
     decode: Callable[[OutboxMessage], DomainEvent]
-    # By saga name and message id.
-    _correlations: dict[tuple[str, str], _Correlation] = attrs.field(factory=dict, init=False)
+    _correlations: dict[_Identity, _Correlation] = attrs.field(factory=dict, init=False)
 
     def scan(self, read: IRead) -> Iterator[UnfinishedEvents | None]:
-        """Yield ``None`` after each page, so that other timers can fire, and then the result."""
+        """Yield ``None`` between steps, so that other timers can fire, and then the result."""
         result = UnfinishedEvents(read(self.timers.database_time))
-        still_unfinished: set[tuple[str, str]] = set()
+        still_unfinished: set[_Identity] = set()
         for deliveries in self._pages(read, result.as_of):
-            new_ids = [row["id"] for row in deliveries if _identity(row) not in self._correlations]
+            new_ids = [row["id"] for row in deliveries if self._needs_decoding(row)]
             for start in range(0, len(new_ids), _MESSAGES_PER_PAGE):
-                self._correlate(read, new_ids[start : start + _MESSAGES_PER_PAGE])
-                yield None
+                for message in self._messages(read, new_ids[start : start + _MESSAGES_PER_PAGE]):
+                    self._correlations[_identity(message)] = self._correlate(message)
+                    yield None
             for row in deliveries:
                 self._add(result, row)
                 still_unfinished.add(_identity(row))
@@ -167,23 +173,28 @@ class TimeoutHolds:
             page = page_after(page[-1]["id"])
             yield page
 
-    def _correlate(self, read: IRead, ids: Sequence[int]) -> None:
+    def _needs_decoding(self, row: _UnfinishedDelivery) -> bool:
+        known = self._correlations.get(_identity(row))
+        return known is None or known.expires_at <= time.monotonic()
+
+    def _messages(self, read: IRead, ids: Sequence[int]) -> list[_SagaMessage]:
         columns = self.timers.tables.deliveries.c
         query = sa.select(*columns[column_names(_SagaMessage)]).where(
             columns.id.in_(ids), columns.payload.is_not(None)
         )
-        for row in read(lambda connection: as_rows(_SagaMessage, connection.execute(query))):
-            try:
-                event = self.decode(delivered_message(row))
-            except Exception as error:  # noqa: BLE001  # the delivery's own attempt reports it
-                if is_invalid_event(error):  # after any other error, the next scan tries again
-                    self._correlations[_identity(row)] = _Correlation()
-            else:
-                self._correlations[_identity(row)] = self._correlation_of(row["subscriber"], event)
+        return read(lambda connection: as_rows(_SagaMessage, connection.execute(query)))
 
-    def _correlation_of(self, saga_name: str, event: DomainEvent) -> _Correlation:
+    def _correlate(self, row: _SagaMessage) -> _Correlation:
         try:
-            saga = self.sagas[saga_name]
+            event = self.decode(delivered_message(row))
+        except Exception as error:  # noqa: BLE001  # the delivery's own attempt reports it
+            if is_invalid_event(error):
+                return _Correlation()
+            # The serializer may recover. Until then, assume the most common key.
+            expires_at = time.monotonic() + _DECODING_RETRY_SECONDS
+            return _Correlation(likely_key=row["aggregate_id"], expires_at=expires_at)
+        try:
+            saga = self.sagas[row["subscriber"]]
             if saga.timer_name(event) is not None:
                 return _Correlation(is_timer=True)
             return _Correlation(key=str(saga.id_of(event)))
@@ -193,7 +204,7 @@ class TimeoutHolds:
     def _add(self, result: UnfinishedEvents, row: _UnfinishedDelivery) -> None:
         correlation = self._correlations.get(_identity(row), _Correlation())
         # A release that can read the event may have stored the key with a failed attempt.
-        key = correlation.key or row["saga_key"]
+        key = correlation.key or row["saga_key"] or correlation.likely_key
         if key is None or correlation.is_timer:
             return
         instance = row["subscriber"], key
@@ -215,5 +226,5 @@ def is_not_held(timers: TimerRows, group: str) -> sa.ColumnElement[bool]:
     return timer.last_error.is_(None) | position.scalar_subquery().is_(None)
 
 
-def _identity(row: _UnfinishedDelivery | _SagaMessage) -> tuple[str, str]:
-    return row["subscriber"], row["message_id"]
+def _identity(row: _UnfinishedDelivery | _SagaMessage) -> _Identity:
+    return row["id"], row["subscriber"], row["message_id"]

@@ -38,6 +38,7 @@ class DeliveryMonitor:
         retention: How long finished deliveries are kept.
         slow_after: How long a handler may run before it is reported.
         metrics: Receives the backlogs and the stalled time.
+        purge: The purge of the deliveries that have finished before the retention.
     """
 
     group: str
@@ -47,6 +48,7 @@ class DeliveryMonitor:
     retention: dt.timedelta
     slow_after: dt.timedelta
     metrics: IEventMetrics
+    purge: Purge = attrs.field(init=False)
     _backlogs: Sequence[SubscriberBacklog] = attrs.field(default=(), init=False)
     _unserved: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _slow: set[Item] = attrs.field(factory=set, init=False)
@@ -54,6 +56,9 @@ class DeliveryMonitor:
     _runner: PeriodicRunner = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
+        self.purge = Purge(
+            lambda size: self.store.purge(older_than=self.retention, batch_size=size)
+        )
         jobs = [
             Job(self._report_stalls, self._report_error),
             Job(self._measure, self._report_error),
@@ -61,11 +66,6 @@ class DeliveryMonitor:
             Job(self._heartbeat, self._report_error, first_delay=HEARTBEAT_INTERVAL),
         ]
         self._runner = PeriodicRunner("durable-monitor", jobs)
-
-    @property
-    def purge(self) -> Purge:
-        """The purge of the deliveries that have finished before the retention."""
-        return Purge(lambda size: self.store.purge(older_than=self.retention, batch_size=size))
 
     def start(self) -> None:
         """Report subscriptions that have left the code, and start the thread."""

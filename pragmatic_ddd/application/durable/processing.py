@@ -29,11 +29,11 @@ from typing import NamedTuple
 import attrs
 
 from pragmatic_ddd.application.durable.config import Retry, RetryLater
-from pragmatic_ddd.application.durable.decoding import is_invalid_event, outage_behind
 from pragmatic_ddd.application.durable.handler_outages import HandlerOutages
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.consumption import is_unplaced
+from pragmatic_ddd.application.events.decoding_errors import is_invalid_event, outage_behind
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.message_context import current_delivery

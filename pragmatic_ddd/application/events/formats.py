@@ -11,6 +11,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.events import wire_format as wire
+from pragmatic_ddd.application.events.decoding_errors import outage_behind
 from pragmatic_ddd.application.events.null_ids import contains_null, is_null_id
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH, DomainEvent
@@ -33,6 +34,7 @@ class Decoded:
     event: DomainEvent
     subscriber: str | None = None
     only_this: bool = False  # skips the subscriber's dependents
+    has_stable_aggregate_id: bool = True
 
 
 @attrs.frozen
@@ -57,7 +59,7 @@ class TopicFormat(ABC):
     ) -> Decoded | Unrecognized | None:
         """Return the event, or ``None`` if it is addressed to another recipient.
 
-        Any exception makes the message a dead letter.
+        A network or file error is retried. Any other exception makes the message a dead letter.
         """
 
     def encode(
@@ -95,7 +97,8 @@ class _DecoderFormat(TopicFormat):
         self._log_null_ids(event, message)
         event_id = event.event_id
         # A generated id would defeat deduplication. Only a second call reveals every kind.
-        if is_null_id(event_id) or event_id != getattr(self.decoder(message), "event_id", None):
+        again = self.decoder(message)
+        if is_null_id(event_id) or event_id != getattr(again, "event_id", None):
             if not message.id:
                 raise ValueError(
                     "the message has no id, so the decoder must set a stable event_id, "
@@ -104,7 +107,8 @@ class _DecoderFormat(TopicFormat):
             event_id = f"{message.id}:{zlib.crc32(message.body):08x}"  # a producer may reuse an id
         copy = event.placed_at(event.aggregate_version, event.event_index)
         copy.__dict__["event_id"] = valid_id(f"{message.topic}:{event.event_type}:{event_id}")
-        return Decoded(copy)
+        is_stable = event.aggregate_id == getattr(again, "aggregate_id", None)
+        return Decoded(copy, has_stable_aggregate_id=is_stable)
 
     def _log_null_ids(self, event: DomainEvent, message: ForeignMessage) -> None:
         effects = {
@@ -179,9 +183,11 @@ def decode_foreign(
         event = found.event
         addressee = Addressee(subscriber=found.subscriber, only_this=found.only_this)
         stored = wire.direct_message(event, serializer)
-    except (EventDeserializationError, MemoryError, OSError):  # a retry may cure the last two
+    except (EventDeserializationError, MemoryError):
         raise
     except Exception as error:
+        if outage_behind(error):  # the consumer retries it
+            raise
         problem = f"the decoder failed with {type(error).__name__}: {error}"
         raise EventDeserializationError("", "", f"{where}: {problem}") from error
     if isinstance(serializer, IEventTypeCatalogue) and not serializer.knows(event.event_type):
@@ -189,4 +195,9 @@ def decode_foreign(
         raise EventDeserializationError(event.event_type, "", f"{where}: {problem}")
     if message.redriven_for:
         stored = attrs.evolve(stored, headers={**stored.headers, REDRIVEN: "true"})
-    return ReceivedEvent(message=stored, addressee=addressee, topic=message.topic)
+    return ReceivedEvent(
+        message=stored,
+        addressee=addressee,
+        topic=message.topic,
+        has_stable_aggregate_id=found.has_stable_aggregate_id,
+    )

@@ -1,6 +1,7 @@
 """Decoders and Java's formats, and the mistakes that are rejected before any message is sent."""
 
 import datetime as dt
+import gzip
 import uuid
 from decimal import Decimal
 
@@ -322,3 +323,20 @@ def test_the_tester_decodes_like_a_consumer(application, outbox_tester):
     assert [one.on_hand for one in seen] == [7]
     with pytest.raises(EventDeserializationError, match="expected int"):
         outbox.decode(ForeignMessage(topic="t", body=b"7.5"))
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (ConnectionError(), ConnectionError),
+        (gzip.BadGzipFile(), EventDeserializationError),
+        (OSError("Invalid data stream"), EventDeserializationError),
+    ],
+)
+def test_a_decoder_is_retried_after_a_network_error_but_not_for_corrupt_data(error, expected):
+    def fail(_message):
+        raise error
+
+    message = ForeignMessage(topic="t", id="1", body=b"")
+    with pytest.raises(expected):
+        decode_foreign(message, checked_formats({"t": fail})["t"], SERIALIZER, where="t")

@@ -7,7 +7,10 @@ import attrs
 import pytest
 
 from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.events.formats import checked_formats, decode_foreign
 from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError
+from pragmatic_ddd_app import ForeignMessage
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberSql
@@ -107,6 +110,17 @@ def test_an_event_is_not_acknowledged_while_its_subscription_stays_invisible(sto
             store.store(events("a1"))
     finally:
         execute(database, "DROP TRIGGER hide")
+
+
+def test_a_purge_that_can_delete_nothing_reports_no_progress(store, database):
+    store.store(events("a1"))
+    finish(store, claim(store))
+    trigger = "protect BEFORE DELETE ON durable_delivery BEGIN SELECT RAISE(IGNORE); END"
+    execute(database, f"CREATE TRIGGER {trigger}")
+    try:
+        assert store.purge(older_than=-HOUR, batch_size=1) == 0
+    finally:
+        execute(database, "DROP TRIGGER protect")
 
 
 @on_every_database
@@ -212,6 +226,47 @@ def test_the_events_of_a_recreated_aggregate_are_not_withheld(app, database):
         change_parcel(app, 1, "recreated")
 
     assert handled == ["created", "changed", "recreated"]
+
+    # A subscriber that lacks only the last event, whose version is not the highest.
+    execute(
+        database, "DELETE FROM durable_delivery WHERE id = (SELECT max(id) FROM durable_delivery)"
+    )
+    with app:
+        app.operations.resend(since=dt.datetime.now(dt.UTC) - HOUR)
+        idle(app)
+    assert handled[3:] == ["recreated"]
+
+
+def test_a_repeated_event_does_not_follow_a_later_one_of_its_batch(store):
+    store.store(events("a1"))
+    store.register([MAIL])
+    store.store(events("a2 a1"))
+
+    assert labels(claim(store, "mail")) == "a2"
+
+
+def test_an_event_with_a_derived_id_is_deduplicated_after_the_first_is_purged(store, database):
+    store.store(events("a1"))
+    finish(store, claim(store))
+    store.store(events("a1", aggregate_id="b"))
+    assert store.purge(older_than=-HOUR, batch_size=10) == 1
+    store.store(events("a1", aggregate_id="b"))
+
+    assert len(stored_ids(database)) == 1
+
+
+def test_a_generated_aggregate_id_does_not_make_a_duplicate_a_new_event(store, database):
+    def decode(_message):
+        return Step(event_id="payment", aggregate_id=str(uuid.uuid4()), label="")
+
+    store.register([attrs.evolve(SHIP, event_type=Step.event_type)])
+    message = ForeignMessage(topic="billing", id="1", body=b"")
+    topic_format = checked_formats({"billing": decode})["billing"]
+    serializer = OrjsonEventSerializer(EventTypeRegistry(Step))
+    for _ in range(2):
+        store.store([decode_foreign(message, topic_format, serializer, where="billing")])
+
+    assert len(stored_ids(database)) == 1
 
 
 @pytest.mark.service("redis")

@@ -122,6 +122,23 @@ def test_only_an_event_of_the_group_whose_key_is_known_holds(app, database, colu
     assert logs(database) == {"k": log}
 
 
+def test_during_a_serializer_outage_an_event_holds_the_instance_of_its_aggregate(
+    new_engine, database
+):
+    class Decrypting(OrjsonEventSerializer):
+        def deserialize(self, payload, **options):
+            if b"encrypted" in payload:
+                raise ConnectionError
+            return super().deserialize(payload, **options)
+
+    serializer = Decrypting(EventTypeRegistry(*EVENTS))
+    with an_app_with(new_engine(), attempts=2, serializer=serializer) as app:
+        begin(app, "kl")
+        send(app, Moved, "encrypted", source="k")
+        reach_timeouts(app, database)
+    assert logs(database) == {"k": "later", "l": TIMED_OUT}
+
+
 def test_an_expired_early_event_holds_nothing(app, database):
     with app:
         send(app, Moved, "early")

@@ -102,14 +102,9 @@ class Simulation:
 
     def store_duplicates(self, worker: Worker) -> None:
         new = self._new_published_event()
-        # An event with a shared id is deduplicated only until the first with that id is purged.
-        excluded_ids = self._shared_ids & self._reference.purged_ids
-        received = [
-            event for event in self._reference.received if event.message_id not in excluded_ids
-        ]
+        received = self._reference.received
         events = [*self._random.choices(received, k=len(received) // 2 + 1), new]
-        # In order, because a late copy is not compared with the other events of its batch.
-        self._receive(worker, sorted(events, key=lambda event: event.number))
+        self._receive(worker, events)
 
     def store_with_used_id(self, worker: Worker) -> None:
         """Store events that have the id of a stored one, but another type or aggregate."""
