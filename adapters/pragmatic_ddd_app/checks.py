@@ -35,7 +35,7 @@ from pragmatic_ddd_app.durable.handlers import DurableHandlers
 from pragmatic_ddd_app.format_checks import java_warnings
 from pragmatic_ddd_app.messaging import ConsumerConfig
 from pragmatic_ddd_app.retention import InboxConfig
-from pragmatic_ddd_app.service_scope import SingletonCheck
+from pragmatic_ddd_app.service_scope import SINGLETON_PROBLEM, SingletonCheck
 from pragmatic_ddd_app.subscriber_checks import (
     LagResult,
     delay_problems,
@@ -203,8 +203,15 @@ class ApplicationChecks:
             for subscription in self.consumers:
                 with contextlib.suppress(PragmaticError):  # one may be registered at the start
                     context.stages(subscription, is_durable=False)
-        found = SingletonCheck.of(context.container).warnings
-        return [warning(problem, fix) for problem, fix in sorted(found.items())]
+        check = SingletonCheck.of(context.container)
+        cause, _, advice = SINGLETON_PROBLEM.partition(": ")
+        rejected = sorted(
+            str(getattr(service, "__qualname__", service)) for service in check.rejected
+        )
+        return [
+            *(Problem(f"service {name} {cause}", advice) for name in rejected),
+            *(warning(problem, fix) for problem, fix in sorted(check.warnings.items())),
+        ]
 
     def _pool_problems(self, deliveries: sa.Table) -> Iterator[Problem]:
         handlers = DurableHandlers(

@@ -122,10 +122,7 @@ class Runtime:
         }
         found = {name: part.check_health() for name, part in parts.items() if part is not None}
         if self._subscriptions.run_by(self._roles) and self._subscriptions.receives:
-            health = self.manager.check_health() if offers(self.manager, IReportsHealth) else None
-            if not isinstance(health, ComponentHealth):
-                health = ComponentHealth.ready("started; not monitored")
-            found["consumers"] = health
+            found["consumers"] = self._consumer_health()
         if self.durable is not None and self.durable.consumes:
             found["subscribers"] = self.durable.monitor.check_health()
         return found
@@ -185,7 +182,24 @@ class Runtime:
 
         if roles:  # a process that fires none still reports the overdue ones
             metrics = wiring.messaging.metrics
-            self.timers = TimerLoop(firing, self._transactions, config, metrics, on_fired)
+            has_consumer = wiring.messaging.has_broker and self._subscriptions.receives
+            self.timers = TimerLoop(
+                firing,
+                self._transactions,
+                config,
+                metrics,
+                on_fired,
+                is_receiving=self._is_receiving if has_consumer else None,
+            )
+
+    def _is_receiving(self) -> bool:
+        return self._consumer_health().is_ready
+
+    def _consumer_health(self) -> ComponentHealth:
+        health = self.manager.check_health() if offers(self.manager, IReportsHealth) else None
+        if isinstance(health, ComponentHealth):
+            return health
+        return ComponentHealth.ready("started; not monitored")
 
     def _start_parts(self, stack: contextlib.ExitStack) -> None:
         relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings

@@ -91,12 +91,13 @@ class SingletonCheck:
 
     Attributes:
         passed: The services that need no further check.
+        rejected: The services that depend on such a singleton.
         warnings: The fix by problem, for shared objects that may or may not lose writes.
     """
 
     passed: set[Hashable] = attrs.Factory(set)
     warnings: dict[str, str] = attrs.Factory(dict)
-    _rejected: set[Hashable] = attrs.Factory(set)
+    rejected: set[Hashable] = attrs.Factory(set)
     _kept_values: list[object] = attrs.Factory(list)
     _lock: contextlib.AbstractContextManager[object] = attrs.Factory(threading.RLock)
 
@@ -110,7 +111,7 @@ class SingletonCheck:
     ) -> Trial | None:
         """Return a trial of the service, or ``None`` if it depends on such a singleton."""
         with self._lock:
-            if service in self._rejected:
+            if service in self.rejected:
                 return None
             first = Trial.run(parent, values, create)
             second = Trial.run(parent, values, create)
@@ -121,7 +122,7 @@ class SingletonCheck:
                 or _keeps_transient_service(first, second)
                 or _holders(second.service, self._kept_values)
             ):
-                self._rejected.add(service)
+                self.rejected.add(service)
                 self._kept_values += [value for _, value in first.used]
                 return None
             if second.error is None:

@@ -28,6 +28,7 @@ _NOT_FOUND = (
     "Pass a timer's id, not its name"
 )
 _EFFECTS = {
+    ("fire", TimerKind.TIMEOUT): "a timeout still waits for the saga's earlier events",
     ("fire", TimerKind.RECURRING): "a RECURRING timer also keeps its schedule",
     ("fire", TimerKind.EARLY): "firing an EARLY timer dead-letters its event",
     ("cancel", TimerKind.RECURRING): "a RECURRING timer stops until a relay declares it again",

@@ -16,7 +16,8 @@ from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import TimerDetail, TimerFilter, TimerOperations
 
 _RESULTS = {
-    "fire": "The event is due now. A running process fires it.",
+    "fire": "The event is due now. A running process fires it. "
+    "A saga's timeout still waits for its instance's earlier events.",
     "cancel": "Cancelled the event.",
     "none": "Nothing was changed: the event has fired, or was replaced or cancelled.",
 }

@@ -22,6 +22,7 @@ from pragmatic_ddd.application.periodic import (
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd.ports.timers import SagaBacklog, TimerBacklog, TimerKind
+from pragmatic_ddd_app.durable.catching_up import CatchingUp
 from pragmatic_ddd_sqlalchemy.durable.firing import TimerFiring
 from pragmatic_ddd_sqlalchemy.durable.timeout_holds import TimeoutHolds, UnfinishedEvents
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
@@ -29,7 +30,6 @@ from pragmatic_ddd_sqlalchemy.operations.timer_checks import OVERDUE_AFTER
 
 _logger = logging.getLogger(__name__)
 
-_CATCH_UP_PERIOD = dt.timedelta(minutes=1)
 _LOCKED_DELAY = dt.timedelta(milliseconds=100)
 _FIRING_RETRY_DELAY = dt.timedelta(seconds=1)
 _MAINTENANCE_RETRY_DELAY = dt.timedelta(seconds=10)
@@ -54,6 +54,8 @@ class TimerLoop:
         config: DurableConfig,
         metrics: IEventMetrics,
         on_fired: Callable[[TimerKind], None],
+        *,
+        is_receiving: Callable[[], bool] | None,
     ) -> None:
         self.activity = object()
         self._firing = firing
@@ -66,7 +68,13 @@ class TimerLoop:
         self._backlog = TimerBacklog()
         self._failing_since: float | None = None
         self._held_at: float | None = None
-        self._created_at = time.monotonic()
+        self._catching_up = CatchingUp(
+            timers=firing.timers,
+            transactions=transactions,
+            reads_outbox=bool(firing.event_types),
+            is_receiving=is_receiving,
+        )
+        self._has_failed_to_poll = False
         self._failure_reminder = Reminder()
         self._overdue_reminder = Reminder()
         self.purge = Purge(self._delete_old_sagas)
@@ -126,9 +134,20 @@ class TimerLoop:
             return {}
         return self._transactions.read(lambda connection: self._firing.next_due(connection, within))
 
+    def _poll(self) -> dict[TimerKind, dt.timedelta]:
+        try:
+            due = self._next_due(self._config.poll_interval)
+        except Exception:
+            self._has_failed_to_poll = True
+            raise
+        if self._has_failed_to_poll:
+            self._has_failed_to_poll = False
+            self._catching_up.begin_after_outage()
+        return due
+
     def _fire(self) -> dt.timedelta:
         waits = [self._config.poll_interval]
-        for kind, due_in in self._next_due(self._config.poll_interval).items():
+        for kind, due_in in self._poll().items():
             waits.append(due_in if due_in > dt.timedelta() else self._fire_batch(kind))
         if self._held_at is not None:  # nothing announces the end of a hold, and most are short
             waits.append(_LOCKED_DELAY + dt.timedelta(seconds=time.monotonic() - self._held_at))
@@ -137,7 +156,7 @@ class TimerLoop:
 
     def _fire_batch(self, kind: TimerKind) -> dt.timedelta:
         """Return the delay until the next batch of this kind."""
-        if kind in (TimerKind.TIMEOUT, TimerKind.EARLY) and self._is_catching_up():
+        if kind in (TimerKind.TIMEOUT, TimerKind.EARLY) and self._catching_up.is_in_progress():
             return _FIRING_RETRY_DELAY / 2
         unfinished = None
         if kind is TimerKind.TIMEOUT and self._scans is not None:
@@ -155,22 +174,6 @@ class TimerLoop:
         for timer in result.fired:
             report_timer_fired(self._metrics, kind, timer.event_type, timer.lateness)
         return dt.timedelta() if result else _LOCKED_DELAY
-
-    def _is_catching_up(self) -> bool:
-        """Return whether a relay has events from before its start, which may have been in time."""
-        uptime = dt.timedelta(seconds=time.monotonic() - self._created_at)
-        outbox = self._timers.store.table.c
-        if not self._firing.event_types or uptime > _CATCH_UP_PERIOD:
-            return False
-
-        def find(connection: sa.Connection) -> bool:
-            is_older = outbox.created_at < self._timers.database_time(connection) - uptime
-            # Literal values, which match the partial index.
-            is_unsent = sa.text("status IN ('PENDING', 'PROCESSING')")
-            query = sa.select(outbox.id).where(is_unsent, is_older).limit(1)
-            return connection.scalar(query) is not None
-
-        return self._transactions.read(find)
 
     def _measure(self) -> dt.timedelta:
         started = time.monotonic()

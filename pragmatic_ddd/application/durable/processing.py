@@ -131,7 +131,9 @@ class DeliveryProcessor:
         acquire = functools.partial(self._isolation.acquire, timeout=_ISOLATION_WAIT_SECONDS)
         if not attempt.subscriber.workers.blocking(acquire):  # free the worker for other events
             busy = RuntimeError(
-                "events that were interrupted twice run one at a time, and another one is running"
+                f"crashes or shutdowns have interrupted this event {item.delivery.takeovers} "
+                "times. Such events run one at a time, and another is running: look for a "
+                "slow handler in the log"
             )
             attempt.fail(item, busy, attempt.waiting(item.delivery))
             return

@@ -86,6 +86,16 @@ def test_a_singleton_is_rejected_if_its_user_has_the_same_dependency(app, contai
         pass
 
 
+def test_doctor_fails_for_a_singleton_that_the_start_would_reject(app, container):
+    container.register(Parcels, scope=punq.Scope.singleton)
+    subscribe(app, container, service_class(parcels=Parcels))
+
+    (check,) = [result for result in app.run_checks() if result.check == "subscribers"]
+
+    (error,) = [finding for finding in check.findings if finding.severity.name == "ERROR"]
+    assert "depends on a singleton" in error.problem
+
+
 def test_a_singleton_is_rejected_if_another_dependency_needs_a_real_message(app, container):
     container.register(Parcels, scope=punq.Scope.singleton)
     subscribe(app, container, service_class(parcels=Parcels, tenant=Tenant))

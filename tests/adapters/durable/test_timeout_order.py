@@ -7,11 +7,12 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app import Retry
-from pragmatic_ddd_app.durable import timer_loop
+from pragmatic_ddd_app.durable import catching_up, timer_loop
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.durable import firing, timeout_holds
-from tests.adapters.durable.service import HOUR, TABLES, change, on_every_database
+from tests.adapters.app.shop import eventually
+from tests.adapters.durable.service import HOUR, TABLES, change, on_every_database, rows
 from tests.adapters.durable.workflow import (
     EVENTS,
     Begun,
@@ -182,6 +183,60 @@ def test_a_scan_does_not_serve_a_timeout_that_became_due_later(app, database):
     with app.engine.begin() as connection:
         assert not timers.fire(connection, TimerKind.TIMEOUT, earlier_scan)
         assert timers.fire(connection, TimerKind.TIMEOUT).fired
+
+
+def test_after_a_database_outage_timeouts_wait_for_the_outbox(new_engine, database):
+    def rename(old, new):
+        with database.begin() as connection:
+            connection.exec_driver_sql(f"ALTER TABLE {old} RENAME TO {new}")
+
+    app = an_app_with(new_engine(), settings={"durable.poll-interval": "50ms"})
+    with app:
+        begin(app, "k")
+        rename("durable_timer", "unavailable")
+        try:
+            eventually(lambda: not app.health().components["timers"].is_ready)
+            # An event from the downtime, which the relay has not reached yet.
+            change(
+                database,
+                app.store.table,
+                status="PENDING",
+                due_at=dt.datetime.now(dt.UTC) + HOUR / 60,
+            )
+            with database.begin() as connection:
+                connection.exec_driver_sql("UPDATE unavailable SET fire_at = created_at")
+        finally:
+            rename("unavailable", "durable_timer")
+        eventually(lambda: app.health().components["timers"].is_ready)
+        assert rows(database, "SELECT name FROM durable_timer WHERE fire_at IS NOT NULL") == [
+            ("limit",)
+        ]
+
+        change(database, app.store.table, status="SENT")
+        eventually(lambda: logs(database) == {"k": TIMED_OUT})
+
+
+def test_timeouts_wait_up_to_a_minute_for_the_consumer_and_then_for_messages_in_transit():
+    state = {"now": 0, "is_ready": True}
+    period = catching_up.CatchingUp(
+        timers=None,
+        transactions=None,
+        reads_outbox=False,
+        is_receiving=lambda: state["is_ready"],
+        monotonic=lambda: state["now"],
+    )
+
+    def waits(now, *, is_ready):
+        state.update(now=now, is_ready=is_ready)
+        return period.is_in_progress()
+
+    assert not waits(0, is_ready=True)
+    assert waits(10, is_ready=False)
+    assert waits(14, is_ready=True)
+    assert not waits(16, is_ready=True)
+    assert not waits(61, is_ready=False)
+    period.begin_after_outage()
+    assert waits(62, is_ready=True)
 
 
 def test_the_tester_holds_a_timeout_until_the_replay(app, database):
