@@ -151,15 +151,21 @@ class BatchSql:
             }
         )
 
-    def delete(self, *, by: str = "") -> BatchStatement:
-        """Delete rows by the primary key, or by its first columns."""
+    def delete(self, *, by: str = "", row_by_row: bool = False) -> BatchStatement:
+        """Delete rows by the primary key, or by its first columns.
+
+        PostgreSQL expects 100 keys in any batch, and may scan the table for them. Pass
+        ``row_by_row`` for a transaction of the application, where scans are not disabled.
+        """
         key = by or self._key
+        single = f"DELETE FROM {{table}} WHERE {_bound(key)}"
+        source = self.source("postgresql", key)
+        joined = f"DELETE FROM {{table}} AS t USING {source} WHERE {_joined(key)}"
         return self._statement(
             {
-                "postgresql": f"DELETE FROM {{table}} AS t USING {self.source('postgresql', key)} "
-                f"WHERE {_joined(key)}",
+                "postgresql": single if row_by_row else joined,
                 "mysql": f"DELETE t FROM {self._join('mysql', key, key)}",
-                "sqlite": f"DELETE FROM {{table}} WHERE {_bound(key)}",
+                "sqlite": single,
             }
         )
 

@@ -34,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryReference,
     QueuePosition,
     QueueRow,
+    StoredTime,
     claimed_positions,
     delivered_message,
 )
@@ -48,6 +49,7 @@ _LOCKED_WAIT = dt.timedelta(milliseconds=50)
 # A dependency wakes its dependents. They also check by themselves, in case it crashed in between.
 _MIN_DEPENDENCY_WAIT = dt.timedelta(seconds=1)
 _MAX_DEPENDENCY_WAIT = dt.timedelta(minutes=5)
+_MAX_POSTPONED_QUEUES = 200
 
 _OF_SUBSCRIBER = """FROM {indexed}
 WHERE consumer_group = :group AND subscriber = :subscriber AND event_type IN ({names})"""
@@ -63,6 +65,11 @@ class _ExpiredDelivery(DeliveryReference):
     seq: int | None
     takeovers: int
     is_started: int
+
+
+class _DependentDelivery(DeliveryReference):
+    event_type: str
+    due_at: StoredTime
 
 
 class Claimer:
@@ -87,6 +94,7 @@ class Claimer:
         self._read = deliveries.select(ClaimRow, by="queue_key seq", index=QUEUE_INDEX)
         self._find = deliveries.select(DeliveryReference, by="queue_key seq", index=QUEUE_INDEX)
         self._lock = deliveries.select(_ExpiredDelivery, by="id", skip_locked=True)
+        self._heads = deliveries.select(_DependentDelivery, by="queue_key seq", index=QUEUE_INDEX)
         self._take_over = deliveries.update("takeovers is_started")
 
     def claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
@@ -162,8 +170,7 @@ class Claimer:
                     )
                 )
             elif (head := rows.get((key, queue["head"]))) and head["id"] in waiting:
-                age = group.now - utc(head["due_at"])
-                parked[key] = group.now + min(max(age, _MIN_DEPENDENCY_WAIT), _MAX_DEPENDENCY_WAIT)
+                parked[key] = _next_dependency_check(head, group.now)
             else:
                 outdated.append(queue)
         lease = {"claim_token": token, "due_at": time_text(connection, group.now + self._lease)}
@@ -173,14 +180,35 @@ class Claimer:
         self._take.execute(connection, taken)
         self._queues.postpone(connection, parked)
         self._queues.reschedule(connection, outdated)
+        if parked and not claimed:
+            self._postpone_waiting_queues(connection, group, request)
         return claimed
+
+    def _postpone_waiting_queues(
+        self, connection: sa.Connection, group: Group, request: ClaimRequest
+    ) -> None:
+        """Look beyond the limit, which is 1 for an idle subscriber: more are likely to wait."""
+        wide_request = attrs.evolve(request, limit=_MAX_POSTPONED_QUEUES)
+        positions = [
+            QueuePosition(queue_key=queue["queue_key"], seq=queue["head"])
+            for queue in as_rows(QueueRow, self._query(connection, _LOCK_DUE, group, wide_request))
+            if not queue["claim_token"]
+        ]
+        heads = self._heads.fetch(connection, positions)
+        waiting = self._waiting_for_dependencies(connection, group, request, heads)
+        next_checks = {
+            head["queue_key"]: _next_dependency_check(head, group.now)
+            for head in heads
+            if head["id"] in waiting
+        }
+        self._queues.postpone(connection, next_checks)
 
     def _waiting_for_dependencies(
         self,
         connection: sa.Connection,
         group: Group,
         request: ClaimRequest,
-        rows: Sequence[ClaimRow],
+        rows: Sequence[_DependentDelivery],
     ) -> set[int]:
         needs = [
             (row["id"], row["message_id"], name)
@@ -291,6 +319,11 @@ def _shares(queues: Sequence[QueueRow], request: ClaimRequest) -> list[QueueRow]
         shares.append(share)
         left -= share["claimed"]
     return shares
+
+
+def _next_dependency_check(head: _DependentDelivery, now: dt.datetime) -> dt.datetime:
+    age = now - utc(head["due_at"])
+    return now + min(max(age, _MIN_DEPENDENCY_WAIT), _MAX_DEPENDENCY_WAIT)
 
 
 def _positions(queues: Sequence[QueueRow]) -> list[QueuePosition]:

@@ -280,7 +280,7 @@ class TimerFiring:
         messages = [message_in(row) for row in rows]
         if kind is TimerKind.EVENT:
             self.timers.store.store_in(connection, messages)
-            self.timers.delete(connection, rows)
+            self.timers.delete_batch(connection, rows)
         elif self.deliveries is not None:
             received = list(map(_for_saga, rows, messages))
             subscribers = self.deliveries.store_in(connection, received)

@@ -33,7 +33,8 @@ class SagaRows:
         self._upsert = sql.insert(" ".join(table.c.keys()), or_add_to="handled")
         self._read = TableSql.portable(table, _READ)
         self._try_lock = sql.select(_PurgeCandidate, by="owner_key", skip_locked=True)
-        self._delete = sql.delete()
+        self._delete = sql.delete(row_by_row=True)
+        self._delete_batch = sql.delete()
         self._update = sa.update(table).where(table.c.owner_key == sa.bindparam("key"))
 
     def lock(
@@ -75,9 +76,9 @@ class SagaRows:
         values = {"status": status, "status_at": now, "updated_at": now, "early": 0}
         connection.execute(unfinished, {"key": owner_key, **values})
 
-    def delete(self, connection: sa.Connection, owner_keys: Collection[str]) -> int:
-        """Delete instances, and return their number."""
-        return self._delete.execute(connection, [{"owner_key": key} for key in owner_keys])
+    def delete(self, connection: sa.Connection, owner_keys: Collection[str]) -> None:
+        """Delete instances."""
+        self._delete.execute(connection, [{"owner_key": key} for key in owner_keys])
 
     def backlogs(
         self, connection: sa.Connection, outbox: str, names: Collection[str], now: dt.datetime
@@ -126,4 +127,4 @@ class SagaRows:
         candidates = [{"owner_key": key} for key in connection.scalars(query.limit(limit))]
         locked = self._try_lock.fetch(connection, candidates)
         keys = [row["owner_key"] for row in locked if utc(row["updated_at"]) <= before]
-        return self.delete(connection, keys)
+        return self._delete_batch.execute(connection, [{"owner_key": key} for key in keys])

@@ -71,8 +71,9 @@ class TimerRows:
         values = " ".join(column.name for column in table.c if not column.primary_key)
         self._set = sql.insert(" ".join(names), or_replace=values)
         self._add = sql.insert(" ".join(names), or_replace="kind")
-        self._delete = sql.delete()
-        self._delete_all = sql.delete(by="owner_key")
+        self._delete = sql.delete(row_by_row=True)
+        self._delete_batch = sql.delete()
+        self._delete_all = sql.delete(by="owner_key", row_by_row=True)
         self._lock = TableSql.portable(table, f"SELECT * {_BY_KEY} {{for_update}}")
 
     @contextlib.contextmanager
@@ -139,6 +140,10 @@ class TimerRows:
     def delete(self, connection: sa.Connection, rows: Sequence[TimerKey]) -> None:
         """Delete timers by ``owner_key`` and ``name``."""
         self._delete.execute(connection, [primary_key_of(row) for row in rows])
+
+    def delete_batch(self, connection: sa.Connection, rows: Sequence[TimerKey]) -> None:
+        """Like ``delete``, but for many timers, in one of the library's own transactions."""
+        self._delete_batch.execute(connection, [primary_key_of(row) for row in rows])
 
     def backlog(self, connection: sa.Connection) -> TimerBacklog:
         """Count the overdue timers. It reads none that are due in more than a minute."""

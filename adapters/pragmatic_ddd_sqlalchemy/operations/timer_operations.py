@@ -238,7 +238,7 @@ class TimerOperations:
         """
 
         def delete(connection: sa.Connection, rows: list[TimerRow]) -> int:
-            self._rows.delete(connection, rows)
+            self._rows.delete_batch(connection, rows)
             return len(rows)
 
         changed = self._change(ids, delete, on_progress)
