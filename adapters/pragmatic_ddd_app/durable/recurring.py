@@ -181,7 +181,7 @@ def ticks(cron: str, timezone: str, after: dt.datetime) -> Iterator[dt.datetime]
     except cronsim.CronSimError as error:
         raise ValueError(str(error)) from error
     # Within an hour that the clocks repeat, cronsim also returns times of its first occurrence.
-    return (one for one in found if one > after)
+    return (tick for tick in found if tick > after)
 
 
 def _latest_tick(schedule: tuple[str, str], due: dt.datetime, now: dt.datetime) -> dt.datetime:

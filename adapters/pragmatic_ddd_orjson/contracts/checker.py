@@ -46,14 +46,16 @@ class ContractChecker:
         self.written: Lock = {}
         self._readers: dict[str, Revision] = {}
         self._rules: dict[str, FieldRules] = {}
-        for one in serializer.registry.event_types:
-            revision = Revision(one.event_version, canonical(serializer.schema_of(one)))
-            aliases = sorted(set(one.event_aliases) - {one.event_type})
-            self._readers |= dict.fromkeys([one.event_type, *aliases], revision)
-            rules = FieldRules(one, serializer.registry.codecs)
-            self._rules |= dict.fromkeys([one.event_type, *aliases], rules)
-            if not issubclass(one, IntegrationEvent):
-                self.written[one.event_type] = Contract(aliases, [revision])
+        for event_class in serializer.registry.event_types:
+            revision = Revision(
+                event_class.event_version, canonical(serializer.schema_of(event_class))
+            )
+            aliases = sorted(set(event_class.event_aliases) - {event_class.event_type})
+            self._readers |= dict.fromkeys([event_class.event_type, *aliases], revision)
+            rules = FieldRules(event_class, serializer.registry.codecs)
+            self._rules |= dict.fromkeys([event_class.event_type, *aliases], rules)
+            if not issubclass(event_class, IntegrationEvent):
+                self.written[event_class.event_type] = Contract(aliases, [revision])
 
     def check(self, lock: Lock) -> list[Break]:
         """Return what this code breaks, in both directions."""

@@ -123,7 +123,9 @@ def grant_problems(
     """Find the privileges that the user lacks on a table."""
     name, user = _name_of(table, connection), _current_user(connection)
     try:
-        missing = ", ".join(one for one in needed if _lacks_privilege(table, one, connection))
+        missing = ", ".join(
+            privilege for privilege in needed if _lacks_privilege(table, privilege, connection)
+        )
     except DBAPIError as error:
         if server_code(error) in _MISSING_TABLE:
             raise CheckSkippedError(f"table {name} does not exist") from None

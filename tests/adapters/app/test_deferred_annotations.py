@@ -2,6 +2,7 @@
 
 # ruff: noqa: F821
 
+import contextlib
 import dataclasses
 import functools
 import sys
@@ -16,7 +17,7 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Application, MessageContext
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests.adapters.app.shop import Paid, an_app, database
+from tests.adapters.app.shop import Order, Paid, an_app, column, database
 
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
 
@@ -27,17 +28,30 @@ def engine(tmp_path):
         yield engine
 
 
-@pytest.mark.parametrize("wrap", [lambda handler: handler, functools.partial, functools.cache])
+@pytest.mark.parametrize(
+    "wrap", [lambda handler: handler, functools.partial, functools.lru_cache(maxsize=0)]
+)
 def test_a_handler_needs_only_the_annotations_of_its_arguments(engine, wrap):
-    def handle(event: Paid, context: MessageContext, spare: Missing | None = None) -> Missing: ...
-    def condition(event: Missing) -> bool: ...
-    def middleware(context: Missing) -> Missing: ...
+    calls = []
+
+    def handle(event: Paid, context: MessageContext, spare: Missing | None = None) -> Missing:
+        calls.append((event.cents, context.subscriber, spare))
+
+    def condition(event: Missing) -> bool:
+        return event.cents > 1
+
+    def middleware(context: Missing) -> Missing:
+        return contextlib.nullcontext()
 
     app = an_app(engine, middleware=[middleware])
     app.subscriber("receipt", condition=condition)(wrap(handle))
 
     with app:
-        pass
+        with app.session() as session, session.begin():
+            session.add(Order(id=1).pay(1).pay(2))
+        assert app.wait_until_idle()
+
+    assert calls == [(2, "receipt", None)]
 
 
 def test_an_undefined_service_is_rejected_with_the_fix(engine):
@@ -51,7 +65,8 @@ def test_a_saga_may_name_later_and_undefined_classes(engine):
     class Base(orm.DeclarativeBase):
         pass
 
-    def key(event: Missing) -> str: ...
+    def key(event: Missing) -> str:
+        return event.aggregate_id
 
     class Checkout(Base, Versioned, Saga, name="deferred.checkout"):
         __tablename__ = "checkouts"
@@ -67,7 +82,15 @@ def test_a_saga_may_name_later_and_undefined_classes(engine):
     class Later(Paid, name="deferred.later"):
         pass
 
-    Application(engine, metadata=Base.metadata, events=[Later], durable=True, sagas=[Checkout])
+    app = Application(
+        engine, metadata=Base.metadata, events=[Later], durable=True, sagas=[Checkout]
+    )
+    Base.metadata.create_all(engine)
+    with app:
+        app.event_manager.publish(Later(aggregate_id="order", cents=1))
+        assert app.wait_until_idle()
+
+    assert column(engine, "SELECT id FROM checkouts") == ["order"]
 
 
 def test_a_sqlmodel_aggregate_may_name_a_later_class():

@@ -170,9 +170,9 @@ class StandIn:
 
     def _add(self, batch: Batch) -> None:
         self._batches.append(batch)
-        for one in batch.claimed:
-            self._claims[one.message.message_id] = one
-            self._renew_at.pop(one.message.message_id, None)
+        for claim in batch.claimed:
+            self._claims[claim.message.message_id] = claim
+            self._renew_at.pop(claim.message.message_id, None)
 
     def _active(self) -> list[tuple[Batch, Sender]]:
         return [(batch, one) for batch in self._batches for one in batch.senders if not one.is_done]
@@ -218,13 +218,15 @@ class StandIn:
         into.failed += self._with_latest_claims(results.failed[failed])
         into.dead += self._with_latest_claims(results.dead[dead])
         into.untried += [
-            self._claims.pop(one.message.message_id, one) for one in results.untried[untried]
+            self._claims.pop(claim.message.message_id, claim) for claim in results.untried[untried]
         ]
 
     def _with_latest_claims(self, results: Sequence[ResultT]) -> list[ResultT]:
         return [
-            attrs.evolve(one, claimed=self._claims.pop(one.claimed.message.message_id, one.claimed))
-            for one in results
+            attrs.evolve(
+                result, claimed=self._claims.pop(result.claimed.message.message_id, result.claimed)
+            )
+            for result in results
         ]
 
     def _claim_if_useful(self) -> None:
@@ -233,19 +235,21 @@ class StandIn:
         self._release_for_renewal()
         claimed, stopped = self.claim()
         # A row whose lease expired while it was being sent here: the claim only renews the lease.
-        busy = {one.message.aggregate for one in claimed if one.message.message_id in self._claims}
+        busy = {
+            claim.message.aggregate for claim in claimed if claim.message.message_id in self._claims
+        }
         blocked = BatchResults()
         to_send = []
-        for one in claimed:
-            if one.message.message_id in self._claims:
-                self._claims[one.message.message_id] = one
-                self._renew_at[one.message.message_id] = (
+        for claim in claimed:
+            if claim.message.message_id in self._claims:
+                self._claims[claim.message.message_id] = claim
+                self._renew_at[claim.message.message_id] = (
                     time.monotonic() + self.lease.total_seconds() / 2
                 )
-            elif one.message.aggregate in busy:
-                blocked.untried.append(one)
+            elif claim.message.aggregate in busy:
+                blocked.untried.append(claim)
             else:
-                to_send.append(one)
+                to_send.append(claim)
         if to_send:
             self._add(self.delivery.batch_of(to_send, lambda: stopped() or self._is_stopped()))
         self.record(blocked)

@@ -449,18 +449,18 @@ class Coordinator:
         claims: dict[tuple[str, str], list[ClaimedMessage]] = {}
         taken: frozenset[int] = frozenset()
         try:
-            rows = [row for one in wanted for row in one.ids]
+            rows = [row for request in wanted for row in request.ids]
             for claimed in self.store.claim(rows, lease=self.config.lease):
                 claims.setdefault(claimed.message.aggregate, []).append(claimed)
             taken = self._taken_by_others(
                 row
-                for one in wanted
-                if one.is_contended and one.lane.aggregate not in claims
-                for row in one.ids
+                for request in wanted
+                if request.is_contended and request.lane.aggregate not in claims
+                for row in request.ids
             )
         finally:  # return the lanes even after an error, so that they are retried
-            for one in wanted:
-                self.queue.claimed(one.lane, claims.pop(one.lane.aggregate, []), taken)
+            for request in wanted:
+                self.queue.claimed(request.lane, claims.pop(request.lane.aggregate, []), taken)
             # After a failover, a row id can belong to another aggregate, which no lane would send.
             for unwanted in claims.values():
                 self._unwritten.untried += unwanted
