@@ -9,6 +9,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.transactions import ITransactionOperations
 from pragmatic_ddd.testing.clock import SettableClock
+from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd.testing.outbox_store import OutboxStoreContract
 from pragmatic_ddd_local import InMemoryOutboxStore
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
@@ -193,3 +194,13 @@ class TestAsyncmy(AsyncDriverBinding):
 
 class TestAiomysql(TestAsyncmy):
     driver = "mysql+aiomysql"
+
+
+def test_sqlite_reports_ages_without_a_rounding_error(sqlite):
+    sqlite.clear()
+    store = sqlite.store()
+    store.store([a_message()])
+
+    for _ in range(5):
+        sqlite.pass_time(dt.timedelta(minutes=1))
+        assert store.backlog().oldest_unsent_age.microseconds % 1000 == 0

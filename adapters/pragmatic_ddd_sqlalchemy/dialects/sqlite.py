@@ -29,6 +29,9 @@ NEEDS_SERVER = (
     "change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite: set outbox.mode to relay"
 )
 
+# Returned durations are rounded to the clock's milliseconds, because a difference of Julian days is
+# off by up to 40 microseconds.
+#
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
     "parked_until": """strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', min(3600.0,
@@ -199,7 +202,7 @@ SET due_at = CASE WHEN o.claim_token IS NULL THEN min(o.created_at, {now})
 WHERE o.id IN ({ids})
 """,
     next_due="""
-SELECT (julianday(o.due_at) - julianday('now')) * 86400.0 AS seconds FROM {outbox} AS o
+SELECT round((julianday(o.due_at) - julianday('now')) * 86400.0, 3) AS seconds FROM {outbox} AS o
 WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at > {now}
 ORDER BY o.due_at LIMIT 1
 """,
@@ -207,8 +210,8 @@ ORDER BY o.due_at LIMIT 1
 SELECT count(CASE WHEN o.status = 'PENDING' THEN 1 END) AS pending,
     count(CASE WHEN o.status = 'PROCESSING' THEN 1 END) AS processing,
     count(CASE WHEN o.status = 'FAILED' THEN 1 END) AS failed,
-    (julianday('now') - julianday(min(CASE WHEN o.status <> 'FAILED' THEN o.created_at END)))
-        * 86400.0 AS oldest_age,
+    round((julianday('now') - julianday(min(CASE WHEN o.status <> 'FAILED' THEN o.created_at END)))
+        * 86400.0, 3) AS oldest_age,
     0 AS has_unconfirmed
 FROM {outbox} AS o WHERE o.status NOT IN ('SENT', 'SKIPPED')
 """,
@@ -309,7 +312,7 @@ SET status = 'PROCESSING', claim_token = :claim_token, claimed_at = {now},
     due_at = strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', :lease)) || '000'
 FROM mine JOIN gaps ON gaps.place = mine.place
 WHERE o.id = mine.id AND (gaps.id IS NULL OR mine.id < gaps.id)
-RETURNING {returned_columns}, (julianday('now') - julianday(created_at)) * 86400.0
+RETURNING {returned_columns}, round((julianday('now') - julianday(created_at)) * 86400.0, 3)
 """
 
 _PARK_SUCCESSORS = """
