@@ -191,3 +191,4 @@ class Transactions:
             return work(connection)
 
     read = write
+    single = write

@@ -38,6 +38,9 @@ T = TypeVar("T")
 
 _MAX_ATTEMPTS = 8
 _BASE_BACKOFF_SECONDS = 0.002
+# These switch to autocommit on the client. pg8000 sends a statement as several requests, which a
+# pooler could pass to different server sessions outside a transaction.
+_AUTOCOMMIT_DRIVERS = ("psycopg", "psycopg2", "asyncpg")
 
 
 @attrs.define
@@ -187,6 +190,54 @@ class StoreTransactions:
                         raise
                 back_off(attempt)
             return self._once(work, {}, self.dialect.opening)
+
+    @property
+    def can_autocommit(self) -> bool:
+        """Whether a statement behaves the same without BEGIN and COMMIT.
+
+        It is false until the engine has connected. A ``begin`` listener may use SET LOCAL to select
+        the schema or the role, which has no effect outside a transaction.
+        """
+        dialect = self.engine.dialect
+        return (
+            dialect.driver in _AUTOCOMMIT_DRIVERS
+            and getattr(dialect, "default_isolation_level", None) == "READ COMMITTED"
+            and not self.engine.dispatch.begin
+        )
+
+    def single(
+        self,
+        work: Callable[[sa.Connection], T],
+        *,
+        otherwise: Callable[[Callable[[sa.Connection], T]], T],
+    ) -> T:
+        """Run ``work`` that executes one statement, in one round trip if possible.
+
+        The server then commits without waiting for the client, even if ``work`` raises afterwards.
+
+        Args:
+            work: Executes the statement.
+            otherwise: Runs it in a transaction if it needs one, or has to be retried.
+        """
+
+        def autocommit(engine: sa.Engine) -> T:
+            with self._connections.connect(engine) as connection:
+                self._check_server(connection)
+                self._check_not_autocommit(connection)
+                set_isolation_level(connection, "AUTOCOMMIT")
+                check_character_set(connection)
+                result = work(connection)
+                connection.commit()  # sends nothing, but listeners must not see a rollback
+                return result
+
+        if self.can_autocommit:
+            with translated(table=self.table):
+                try:
+                    return self.pool.run(autocommit)
+                except DBAPIError as error:
+                    if not is_conflict(error) and not is_read_only(error):
+                        raise
+        return otherwise(work)
 
     def read(self, work: Callable[[sa.Connection], T]) -> T:
         """Run read-only ``work`` and return its result.

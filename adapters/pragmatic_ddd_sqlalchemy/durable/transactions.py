@@ -35,6 +35,8 @@ class ITransactions(Protocol):
 
     def read(self, work: Callable[[sa.Connection], T]) -> T: ...
 
+    def single(self, work: Callable[[sa.Connection], T]) -> T: ...
+
 
 class DeliveryTransactions:
     """Limits how long a transaction waits for the server, and how long the server waits for it.
@@ -60,9 +62,7 @@ class DeliveryTransactions:
     def write(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work`` at READ COMMITTED and commit, again after a conflict."""
         with self._slots:
-            return self._limited(
-                lambda: self._inner.write(lambda connection: self._run(connection, work))
-            )
+            return self._limited(lambda: self._write(work))
 
     def read(self, work: Callable[[sa.Connection], T]) -> T:
         """Run read-only ``work``."""
@@ -71,9 +71,17 @@ class DeliveryTransactions:
         ):
             return self._limited(lambda: self._inner.read(work))
 
+    def single(self, work: Callable[[sa.Connection], T]) -> T:
+        """Run ``work`` that executes one statement, which must not rely on the planner settings."""
+        with self._slots:
+            return self._limited(lambda: self._inner.single(work, otherwise=self._write))
+
     def close(self) -> None:
         """Close the pool. The next call opens a new one."""
         self._inner.pool.close()
+
+    def _write(self, work: Callable[[sa.Connection], T]) -> T:
+        return self._inner.write(lambda connection: self._run(connection, work))
 
     def _limited(self, run: Callable[[], T]) -> T:
         with store_call(self._timeout) as watch, watch:
