@@ -20,7 +20,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
 from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
 from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
-from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set
+from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, limits_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
@@ -30,6 +30,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_commit_outcome_unknown,
     is_conflict,
     is_read_only,
+    server_code,
     translated,
     unknown_outcome,
 )
@@ -41,6 +42,13 @@ _BASE_BACKOFF_SECONDS = 0.002
 # These switch to autocommit on the client. pg8000 sends a statement as several requests, which a
 # pooler could pass to different server sessions outside a transaction.
 _AUTOCOMMIT_DRIVERS = ("psycopg", "psycopg2", "asyncpg")
+# asyncpg may look up a type between preparing and executing a statement. Outside a transaction, a
+# pooler can switch to another server session at that point.
+_UNKNOWN_PREPARED_STATEMENT = "26000"
+
+
+class _TransactionRequiredError(Exception):
+    """The connection would not run a statement at READ COMMITTED without a transaction."""
 
 
 @attrs.define
@@ -169,6 +177,7 @@ class StoreTransactions:
         default=attrs.Factory(lambda self: InterruptibleConnections(self.engine), takes_self=True),
         init=False,
     )
+    _requires_transactions: threading.Event = attrs.field(factory=threading.Event, init=False)
 
     def __attrs_post_init__(self) -> None:
         enable_failover(self.engine)
@@ -193,16 +202,16 @@ class StoreTransactions:
 
     @property
     def can_autocommit(self) -> bool:
-        """Whether a statement behaves the same without BEGIN and COMMIT.
+        """Whether a statement behaves the same without BEGIN and COMMIT, as far as is known.
 
-        It is false until the engine has connected. A ``begin`` listener may use SET LOCAL to select
-        the schema or the role, which has no effect outside a transaction.
+        A ``begin`` listener may use SET LOCAL to select the schema or the role, which has no effect
+        outside a transaction. ``event.contains`` cannot find it without knowing the function.
         """
-        dialect = self.engine.dialect
         return (
-            dialect.driver in _AUTOCOMMIT_DRIVERS
-            and getattr(dialect, "default_isolation_level", None) == "READ COMMITTED"
+            self.engine.dialect.driver in _AUTOCOMMIT_DRIVERS
             and not self.engine.dispatch.begin
+            and not self.engine.get_execution_options().get("postgresql_readonly")
+            and not self._requires_transactions.is_set()
         )
 
     def single(
@@ -226,6 +235,8 @@ class StoreTransactions:
                 self._check_not_autocommit(connection)
                 set_isolation_level(connection, "AUTOCOMMIT")
                 check_character_set(connection)
+                if limits_of(connection).autocommit_isolation != self.dialect.isolation_level:
+                    raise _TransactionRequiredError
                 result = work(connection)
                 connection.commit()  # sends nothing, but listeners must not see a rollback
                 return result
@@ -234,8 +245,12 @@ class StoreTransactions:
             with translated(table=self.table):
                 try:
                     return self.pool.run(autocommit)
+                except _TransactionRequiredError:
+                    self._requires_transactions.set()
                 except DBAPIError as error:
-                    if not is_conflict(error) and not is_read_only(error):
+                    if server_code(error) == _UNKNOWN_PREPARED_STATEMENT:
+                        self._requires_transactions.set()
+                    elif not is_conflict(error) and not is_read_only(error):
                         raise
         return otherwise(work)
 

@@ -20,7 +20,9 @@ _MYSQL = sa.text("""
 SELECT @@character_set_client, @@character_set_connection,
     COALESCE(@@character_set_results, 'utf8mb4'), @@max_allowed_packet
 """)
-_POSTGRESQL = sa.text("SHOW client_encoding")
+_POSTGRESQL = sa.text(
+    "SELECT current_setting('client_encoding'), current_setting('default_transaction_isolation')"
+)
 
 # A generous estimate of an INSERT's size without its text values.
 _OVERHEAD_BYTES = 2048
@@ -34,10 +36,13 @@ class ConnectionLimits:
     Attributes:
         problems: A description of the problem if the connection cannot transfer all of Unicode.
         max_packet_bytes: The server's packet size limit, or ``None`` if it has none.
+        autocommit_isolation: On PostgreSQL, the isolation level of a statement outside a
+            transaction. The engine's level has no effect on it.
     """
 
     problems: tuple[str, ...] = ()
     max_packet_bytes: int | None = None
+    autocommit_isolation: str | None = None
 
 
 def limits_of(connection: sa.Connection) -> ConnectionLimits:
@@ -86,8 +91,11 @@ def check_packet_size(connection: sa.Connection, rows: Iterable[Mapping[str, Any
 
 def _query_limits(connection: sa.Connection) -> ConnectionLimits:
     if connection.dialect.name == "postgresql":
-        encoding = str(connection.execute(_POSTGRESQL).scalar_one())
-        return ConnectionLimits(problems=_problems({encoding} - {"UTF8"}, "client_encoding=utf8"))
+        encoding, isolation = connection.execute(_POSTGRESQL).one()
+        return ConnectionLimits(
+            problems=_problems({str(encoding)} - {"UTF8"}, "client_encoding=utf8"),
+            autocommit_isolation=str(isolation).upper(),
+        )
     if connection.dialect.name in ("mysql", "mariadb"):
         *character_sets, packet = connection.execute(_MYSQL).one()
         return ConnectionLimits(

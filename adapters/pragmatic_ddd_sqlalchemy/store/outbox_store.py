@@ -444,10 +444,15 @@ class SqlAlchemyOutboxStore:
         if not batch:
             return 0
         parts = [{"batch": part, **(parameters or {})} for part in batches(batch)]
+        transactions = self._store_transactions
+
+        def update(connection: sa.Connection) -> int:
+            return sum(statement.execute(connection, part).rowcount for part in parts)
+
         with self._claimer.outages.watching():
-            return self._store_transactions.write(
-                lambda it: sum(statement.execute(it, part).rowcount for part in parts)
-            )
+            if len(parts) > 1:
+                return transactions.write(update)
+            return transactions.single(update, otherwise=transactions.write)
 
     def _entries(self, statement: Sql, parameters: Mapping[str, object]) -> list[OutboxEntry]:
         return self._store_transactions.read(
