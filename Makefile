@@ -96,9 +96,11 @@ guards: $(READY) services ## Remove each guard from the code and check that its 
 bench: $(READY) $(GRPC_READY) services ## Run the benchmarks; QUICK=1, STRICT=1, PARTS="drain store"
 	$(BIN)/python -m tests.benchmarks $(if $(QUICK),--quick) $(if $(STRICT),--strict) $(PARTS)
 
-bench-peers: $(PEERS_READY) ## Compare the relay and durable subscribers with other libraries; QUICK=1, PARTS="outbox durable"
-	$(PYTHON) tests/services start postgresql $(if $(filter durable,$(or $(PARTS),durable)),kafka)
-	PYTHONPATH=adapters build/peers/bin/python -m tests.benchmarks.peers $(if $(QUICK),--quick) $(PARTS)
+bench-peers: $(PEERS_READY) ## Compare the relay and durable subscribers with other libraries; QUICK=1, PARTS="outbox durable whole_path"
+	$(PYTHON) tests/services start postgresql $(if $(filter durable,$(or $(PARTS),durable)),kafka) \
+		$(if $(filter whole_path,$(or $(PARTS),whole_path)),$(filter mariadb rocketmq,$(or $(VARIANTS),mariadb rocketmq)))
+	PYTHONPATH=adapters build/peers/bin/python -m tests.benchmarks.peers $(if $(QUICK),--quick) $(PARTS) \
+		$(if $(VARIANTS),--variants $(VARIANTS)) $(if $(CONTENDERS),--contenders $(CONTENDERS)) $(if $(ROUNDS),--rounds $(ROUNDS))
 
 docs: $(READY) ## Build the documentation into build/docs
 	$(BIN)/sphinx-build -W -E --keep-going -b html -d build/docs/.doctrees docs build/docs/html
@@ -109,8 +111,8 @@ lock: $(LOCK_READY) ## Regenerate requirements/*.txt; LOCK=--upgrade upgrades th
 		requirements/frameworks.in -o requirements/minimum.txt
 	$(COMPILE) pyproject.toml $(GRPC_EXTRAS) requirements/test.in -c requirements/dev.txt \
 		-o requirements/grpc.txt
-	$(COMPILE) pyproject.toml --extra app --extra kafka --extra postgresql requirements/peers.in \
-		-c requirements/dev.txt -o requirements/peers.txt
+	$(COMPILE) pyproject.toml --extra app --extra kafka --extra mysql --extra postgresql \
+		requirements/peers.in -c requirements/dev.txt -o requirements/peers.txt
 	$(COMPILE) requirements/lock.in -o requirements/lock.txt
 
 wheel: $(READY) ## Build the wheel into build/dist

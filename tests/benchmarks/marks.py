@@ -67,6 +67,11 @@ MARKS: Mapping[str, Mark] = {
     "durable_vs_inbox_rocketmq.single": _at_least(0.75, 0.90),
     "durable_vs_inbox_rocketmq.batch_100": _at_least(4, 6),
     "timers_1m_vs_empty": _at_least(0.90, 0.95),
+    "whole_path.postgresql.round_trips": _at_most(16, 13.5),
+    "whole_path.postgresql.cpu_vs_procrastinate": _at_most(1, 0.85),
+    "whole_path.postgresql.latency_vs_procrastinate": _at_most(1.1, 0.95),
+    "whole_path.postgresql.drain_vs_procrastinate": _at_least(1.4, 1.5),
+    "whole_path.postgresql.idle_statements_per_second": _at_most(15, 10),
 }
 
 

@@ -10,10 +10,12 @@ A ratio is the median of the per-round ratios, so a temporary slowdown affects b
 import gc
 import statistics
 from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
 
 import attrs
 
 Contender = Callable[[], float]
+T = TypeVar("T")
 
 
 @attrs.frozen(kw_only=True)
@@ -47,14 +49,21 @@ class Measured:
 
 def in_turn(contenders: Mapping[str, Contender], *, rounds: int) -> Measured:
     """Ask each contender once in each round, whose order rotates."""
-    values: dict[str, list[float]] = {name: [] for name in contenders}
+    return Measured(rotating_rounds(contenders, rounds=rounds))
+
+
+def rotating_rounds(
+    contenders: Mapping[str, Callable[[], T]], *, rounds: int
+) -> dict[str, list[T]]:
+    """Like ``in_turn``, for contenders that return more than one number."""
+    values: dict[str, list[T]] = {name: [] for name in contenders}
     names = list(contenders)
     for number in range(rounds):
         first = number % len(names)
         for name in names[first:] + names[:first]:
             gc.collect()
             values[name].append(contenders[name]())
-    return Measured(values)
+    return values
 
 
 def percentile(values: Sequence[float], share: float) -> float:

@@ -4,7 +4,7 @@ Each library drains the same payloads and headers from its own table on the same
 in batches of 200, to a publisher that only appends to a list. A round is timed from the start of
 the relay until it has stopped after the last row. Then the order and the table are checked.
 
-That is the part ``outbox``. The part ``durable`` is in ``durable_peers.py``.
+That is the part ``outbox``. The other parts are in ``durable_peers.py`` and ``whole_path/``.
 """
 
 import argparse
@@ -35,9 +35,14 @@ from tests.benchmarks.measurement import Contender, in_turn
 from tests.benchmarks.publisher import NoPublisher
 from tests.benchmarks.table import show
 from tests.benchmarks.verification import check_delivered
+from tests.benchmarks.whole_path import comparison
 
 _REPORT = Path("build/bench-peers.json")
-_PEERS = {"outbox": ("txoutbox", "faststream-outbox"), "durable": ("faststream", "procrastinate")}
+_PEERS = {
+    "outbox": ("txoutbox", "faststream-outbox"),
+    "durable": ("faststream", "procrastinate"),
+    "whole_path": ("procrastinate", "pgqueuer"),
+}
 _BATCH = 200
 _WARM_UP = 1_000
 _TIMEOUT_SECONDS = 120
@@ -72,15 +77,24 @@ class _Recorder(NoPublisher):
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.peers")
     parser.add_argument("--quick", action="store_true", help="use less data")
-    parser.add_argument("parts", nargs="*", metavar="PART", help="outbox, durable (default: both)")
+    parser.add_argument(
+        "parts", nargs="*", metavar="PART", help=f"{', '.join(_PEERS)} (default: all)"
+    )
+    comparison.add_options(parser)
     arguments = parser.parse_args()
     rows = 2_000 if arguments.quick else 20_000
     parts = {
         "outbox": lambda: measure(rows=rows, rounds=2 if arguments.quick else 3),
         "durable": lambda: durable_peers.run(quick=arguments.quick),
+        "whole_path": lambda: comparison.run(
+            quick=arguments.quick,
+            contenders=arguments.contenders,
+            variants=arguments.variants,
+            rounds=arguments.rounds,
+        ),
     }
     if unknown := set(arguments.parts) - parts.keys():
-        parser.error(f"unknown part: {', '.join(sorted(unknown))}; expected outbox or durable")
+        parser.error(f"unknown part: {', '.join(sorted(unknown))}; expected {', '.join(parts)}")
     _REPORT.unlink(missing_ok=True)
     findings, versions = Findings(), {}
     for name in arguments.parts or parts:

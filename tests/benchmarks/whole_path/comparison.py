@@ -1,0 +1,126 @@
+"""Chooses the passes of the part ``whole_path``, and compares their figures."""
+
+import argparse
+import functools
+import statistics
+import sys
+from collections.abc import Collection, Mapping
+
+from tests.benchmarks.findings import Findings
+from tests.benchmarks.measurement import Measured, rotating_rounds
+from tests.benchmarks.whole_path.job_queues import PgQueuer, Procrastinate
+from tests.benchmarks.whole_path.passes import Variant, run_pass
+from tests.benchmarks.whole_path.phases import Load, Readings
+from tests.benchmarks.whole_path.services import AsyncDurable, Durable, Floor
+
+_OURS = "pragmatic_ddd"
+_MAIN = "postgresql"
+_PEERS = {"procrastinate": Procrastinate, "pgqueuer": PgQueuer}
+_VARIANTS = {
+    _MAIN: Variant(contenders={_OURS: Durable, **_PEERS, "floor": Floor}),
+    "asyncpg": Variant(contenders={_OURS: AsyncDurable}),
+    "rocketmq": Variant(contenders={_OURS: Durable}, has_rocketmq=True),
+    "mariadb": Variant(contenders={_OURS: Durable}, database="mariadb"),
+    "delay_1ms": Variant(contenders={_OURS: Durable, **_PEERS}, delay_seconds=0.001),
+}
+_COMPARED_WITH_MAIN = ("asyncpg", "rocketmq")  # the peers would run exactly as they do there
+_RATIOS = {"cpu": "trickle.cpu_ms", "latency": "trickle.p50_ms", "drain": "drain.per_second"}
+_COUNTS = ("trickle.round_trips", "trickle.statements", "drain.round_trips")
+_REPORTED = (
+    *_COUNTS,
+    *("trickle.cpu_ms", "trickle.server_cpu_ms", "trickle.p50_ms", "trickle.p99_ms"),
+    *("steady.per_second", "steady.cpu_ms", "steady.server_cpu_ms"),
+    *("steady.p50_ms", "steady.p99_ms", "write.cpu_ms", "drain.per_second", "drain.cpu_ms"),
+)
+
+_Rounds = Mapping[str, list[Readings]]  # by contender
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("options of the part whole_path")
+    contenders = list(_VARIANTS[_MAIN].contenders)
+    group.add_argument("--contenders", nargs="+", choices=contenders, default=contenders)
+    group.add_argument("--variants", nargs="+", choices=list(_VARIANTS), default=list(_VARIANTS))
+    group.add_argument(
+        "--rounds",
+        type=int,
+        choices=range(1, 10),
+        help=f"of every variant (default: 3 of {_MAIN}, or 2 with --quick, and 1 of the others)",
+    )
+
+
+def run(
+    *, quick: bool, contenders: Collection[str], variants: Collection[str], rounds: int | None
+) -> Findings:
+    findings = Findings()
+    measured: dict[str, _Rounds] = {}
+    for name, variant in _VARIANTS.items():
+        selected = [contender for contender in variant.contenders if contender in contenders]
+        if name not in variants or not selected:
+            continue
+        print(f"measuring {name}: {', '.join(selected)}", file=sys.stderr)
+        main_rounds = 2 if quick else 3
+        default_rounds = main_rounds if name == _MAIN else 1
+        measured[name] = _measure(variant, selected, rounds or default_rounds, quick=quick)
+        if _OURS in selected:
+            findings.add(_compare(name, measured))
+            if not variant.delay_seconds:
+                statements = _idle_statements(variant, quick=quick)
+                findings.figure(f"whole_path.{name}.idle_statements_per_second", statements)
+        for contender, results in measured[name].items():
+            for figure in _REPORTED:
+                if figure in results[0]:
+                    key = f"whole_path.{name}.{contender}.{figure}"
+                    findings.rate(key, _median(results, figure))
+    return findings
+
+
+def _measure(variant: Variant, contenders: list[str], rounds: int, *, quick: bool) -> _Rounds:
+    if variant.delay_seconds:  # one writer cannot commit 100 times a second over this network
+        load = Load(backlog=40, trickle=15) if quick else Load(backlog=200, trickle=50)
+    elif quick:
+        load = Load(backlog=100, trickle=20, steady=50)
+    else:
+        load = Load(backlog=500, trickle=70, steady=200)
+    timed_passes = {
+        contender: functools.partial(run_pass, variant, contender, load, counted=False)
+        for contender in contenders
+    }
+    results = rotating_rounds(timed_passes, rounds=rounds)
+    if not variant.delay_seconds:
+        # Counts are stable, so one short pass through the proxy serves all rounds.
+        load = Load(backlog=40, trickle=20) if quick else Load(backlog=100, trickle=40)
+        for contender in contenders:
+            counts = run_pass(variant, contender, load, counted=True)
+            for readings in results[contender]:
+                readings.update({figure: counts[figure] for figure in _COUNTS})
+    return results
+
+
+def _idle_statements(variant: Variant, *, quick: bool) -> float:
+    load = Load(backlog=2, subscribers=30, idle_seconds=3 if quick else 10)
+    return run_pass(variant, _OURS, load, counted=True)["idle.statements"]
+
+
+def _compare(variant: str, measured: Mapping[str, _Rounds]) -> Findings:
+    findings = Findings()
+    prefix = f"whole_path.{variant}"
+    rounds = measured[variant]
+    ours = rounds[_OURS]
+    findings.figure(f"{prefix}.round_trips", _median(ours, "trickle.round_trips"))
+    for peer in _PEERS:
+        for label, figure in _RATIOS.items():
+            key = f"{prefix}.{label}_vs_{peer}"
+            if peer in rounds:
+                values = {name: [readings[figure] for readings in rounds[name]] for name in rounds}
+                findings.ratio(key, Measured(values).ratio(_OURS, peer))
+            elif variant in _COMPARED_WITH_MAIN and peer in measured.get(_MAIN, {}):
+                findings.figure(key, _median(ours, figure) / _median(measured[_MAIN][peer], figure))
+    if "steady.per_second" in ours[0]:
+        findings.figure(f"{prefix}.rate_at_100", _median(ours, "steady.per_second"))
+        findings.figure(f"{prefix}.latency_ms_at_100", _median(ours, "steady.p50_ms"))
+    return findings
+
+
+def _median(rounds: list[Readings], figure: str) -> float:
+    return statistics.median(readings[figure] for readings in rounds)

@@ -1,0 +1,112 @@
+"""The same service on procrastinate and on PgQueuer.
+
+Both enqueue in the business transaction. They finish a job outside the handler's transaction, so
+the handler inserts an inbox row to apply its effect once.
+"""
+
+import asyncio
+import json
+import uuid
+
+import asyncpg
+import pgqueuer
+import procrastinate
+import sqlalchemy as sa
+import uvloop
+from sqlalchemy import orm
+
+from tests.benchmarks.whole_path.services import NOTE, POOL_SIZE, Base, Service, Setup, add_effect
+
+sa.Table("inbox", Base.metadata, sa.Column("id", sa.String(36), primary_key=True))
+_DEDUPLICATE = sa.text("INSERT INTO inbox VALUES (:id) ON CONFLICT DO NOTHING")
+
+
+class Procrastinate(Service):
+    """A worker with the default settings. A lock per aggregate keeps the order."""
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup)
+        dsn = _dsn(setup.url)
+        self._writer = procrastinate.App(connector=procrastinate.SyncPsycopgConnector(conninfo=dsn))
+        self._worker = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=dsn))
+
+        @self._worker.task(name="handle")
+        def handle(body: dict) -> None:
+            with self.sessions() as session, session.begin():
+                _apply_once(session, body)
+
+    def install(self) -> None:
+        super().install()
+        self._writer.open()
+        self._writer.schema_manager.apply_schema()
+
+    def change_order(self, session: orm.Session, number: int) -> None:
+        super().change_order(session, number)
+        connection = session.connection().connection.driver_connection
+        lock = str(self.order_id(number))
+        job = self._writer.configure_task("handle", lock=lock, connection=connection)
+        job.defer(body=_body(number))
+
+    def start(self) -> None:
+        self.on_loop(self._start())
+
+    async def _start(self) -> None:
+        await self._worker.open_async()
+        work = self._worker.run_worker_async(install_signal_handlers=False)
+        self._task = asyncio.create_task(work)
+
+
+class PgQueuer(Service):
+    """On asyncpg and uvloop. It runs jobs concurrently, and keeps no order within an aggregate."""
+
+    is_async = True
+    is_ordered = False
+    new_loop = staticmethod(uvloop.new_event_loop)
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup)
+        self._queries: dict[asyncpg.Connection, pgqueuer.Queries] = {}
+
+    def install(self) -> None:
+        super().install()
+        self.on_loop(self._install())
+
+    def start(self) -> None:
+        work = self._worker.run(max_concurrent_tasks=POOL_SIZE)
+        self._task = asyncio.run_coroutine_threadsafe(work, self.loop)
+
+    def commit(self, number: int) -> None:
+        self.on_loop(self._commit(number))
+
+    async def _install(self) -> None:
+        driver = pgqueuer.AsyncpgDriver(await asyncpg.connect(_dsn(self.setup.url)))
+        await pgqueuer.Queries(driver).install()
+        self._worker = pgqueuer.PgQueuer(driver)
+
+        @self._worker.entrypoint("handle")
+        async def handle(job: pgqueuer.Job) -> None:
+            async with self.sessions() as session, session.begin():
+                await session.run_sync(_apply_once, json.loads(job.payload))
+
+    async def _commit(self, number: int) -> None:
+        async with self.sessions() as session, session.begin():
+            await session.run_sync(self.change_order, number)
+            pooled = await (await session.connection()).get_raw_connection()
+            connection = pooled.driver_connection
+            assert connection.is_in_transaction()
+            if connection not in self._queries:
+                self._queries[connection] = pgqueuer.Queries(pgqueuer.AsyncpgDriver(connection))
+            await self._queries[connection].enqueue("handle", json.dumps(_body(number)).encode())
+
+
+def _apply_once(session: orm.Session, body: dict) -> None:
+    if session.connection().execute(_DEDUPLICATE, {"id": body["id"]}).rowcount:
+        add_effect(session, body["number"])
+
+
+def _body(number: int) -> dict:
+    return {"id": str(uuid.uuid4()), "number": number, "note": NOTE}
+
+
+def _dsn(url: sa.URL) -> str:
+    return url.set(drivername="postgresql").render_as_string(hide_password=False)

@@ -1,0 +1,143 @@
+"""The load on one service, and the check of its effects."""
+
+import statistics
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import attrs
+import sqlalchemy as sa
+
+from tests.benchmarks.databases import BenchError
+from tests.benchmarks.measurement import percentile
+from tests.benchmarks.verification import Step, check_delivered
+from tests.benchmarks.whole_path.services import Effect, Service
+
+Readings = dict[str, float]
+
+_TIMEOUT_SECONDS = 120
+_WARM_UP_EVENTS = 15
+_BOOKKEEPING_SECONDS = 0.3  # a library releases or finishes its job after the handler's commit
+_SECONDS_UNTIL_IDLE = 1.5
+
+
+@attrs.frozen(kw_only=True)
+class Load:
+    """The phases of one pass. A phase of size zero is left out.
+
+    Attributes:
+        backlog: The events that are committed before the worker starts.
+        trickle: The events that are then committed at 10 a second.
+        steady: The events that are then offered at 100 a second.
+        idle_seconds: How long the service is then observed without events.
+        subscribers: The handlers of each event.
+    """
+
+    backlog: int
+    trickle: int = 0
+    steady: int = 0
+    idle_seconds: float = 0
+    subscribers: int = 1
+
+
+class Phases:
+    """Runs in the service's process. ``read_counters`` returns totals from outside of it."""
+
+    def __init__(self, service: Service, read_counters: Callable[[], Readings]) -> None:
+        self._service = service
+        self._read_counters = read_counters
+        self._begun_at: list[float] = []  # by event number
+        self._results: Readings = {}
+
+    def run(self, load: Load) -> Readings:
+        """Return figures named ``phase.figure``. Costs are per event, or per idle second."""
+        self._service.install()
+        self._drain(load.backlog)
+        if load.trickle:
+            self._commit_at_rate(_WARM_UP_EVENTS, 25)
+            self._live("trickle", load.trickle, 10)
+        if load.steady:
+            self._live("steady", load.steady, 100)
+        if load.idle_seconds:
+            time.sleep(_SECONDS_UNTIL_IDLE)
+            with self._costs("idle", load.idle_seconds):
+                time.sleep(load.idle_seconds)
+        self._verify()
+        return self._results
+
+    def _drain(self, count: int) -> None:
+        with self._costs("write", count):
+            for _ in range(count):
+                self._commit()
+        self._service.start()
+        started = time.perf_counter()
+        remaining = count - len(self._service.handled) / self._service.setup.subscribers
+        with self._costs("drain", count):
+            self._wait_for_handlers()
+        self._results["drain.per_second"] = remaining / self._seconds_to_last_effect(started)
+
+    def _live(self, phase: str, count: int, rate: float) -> None:
+        first = len(self._begun_at)
+        with self._costs(phase, count):
+            self._commit_at_rate(count, rate)
+        latencies = [
+            1000 * (committed_at - self._begun_at[number])
+            for number, committed_at in self._service.handled
+            if number >= first
+        ]
+        seconds = self._seconds_to_last_effect(self._begun_at[first])
+        self._results[f"{phase}.per_second"] = min(rate, count / seconds)
+        self._results[f"{phase}.p50_ms"] = statistics.median(latencies)
+        self._results[f"{phase}.p99_ms"] = percentile(latencies, 0.99)
+
+    def _commit_at_rate(self, count: int, rate: float) -> None:
+        started = time.perf_counter()
+        for index in range(count):
+            time.sleep(max(0, started + index / rate - time.perf_counter()))
+            self._commit()
+        self._wait_for_handlers()
+
+    def _commit(self) -> None:
+        self._begun_at.append(time.perf_counter())
+        self._service.commit(len(self._begun_at) - 1)
+
+    def _wait_for_handlers(self) -> None:
+        expected = len(self._begun_at) * self._service.setup.subscribers
+        deadline = time.monotonic() + _TIMEOUT_SECONDS
+        while len(self._service.handled) < expected:
+            if time.monotonic() > deadline:
+                raise BenchError(f"expected {expected} effects, got {len(self._service.handled)}")
+            time.sleep(0.02)
+        time.sleep(_BOOKKEEPING_SECONDS)
+
+    def _seconds_to_last_effect(self, started: float) -> float:
+        return self._service.handled[-1].committed_at - started
+
+    @contextmanager
+    def _costs(self, phase: str, divisor: float) -> Iterator[None]:
+        before = self._totals()
+        yield
+        for name, total in self._totals().items():
+            self._results[f"{phase}.{name}"] = (total - before[name]) / divisor
+
+    def _totals(self) -> Readings:
+        totals = self._read_counters()
+        totals["cpu_ms"] = 1000 * time.process_time() + totals["server_cpu_ms"]
+        return totals
+
+    def _verify(self) -> None:
+        service = self._service
+
+        def step(subscriber: int, number: int) -> Step:
+            return f"order {service.order_id(number)} for subscriber {subscriber}", number
+
+        order = Effect.id if service.is_ordered else Effect.number
+        with service.admin.connect() as connection:
+            rows = connection.execute(sa.select(Effect.subscriber, Effect.number).order_by(order))
+            applied = [step(*row) for row in rows]
+        committed = [
+            step(subscriber, number)
+            for subscriber in range(service.setup.subscribers)
+            for number in range(len(self._begun_at))
+        ]
+        check_delivered(applied, committed)

@@ -1,0 +1,61 @@
+"""A temporary database, and the CPU time that the server spends on it."""
+
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import sqlalchemy as sa
+
+from tests import servers
+from tests.benchmarks.databases import BenchError
+
+_SESSIONS = """
+SELECT pid FROM pg_stat_activity WHERE datname = :name AND backend_type = 'client backend'
+"""
+_SERVER_PROGRAMS = ("postgres", "postmaster", "mariadbd", "mysqld")
+
+
+class Database:
+    """A database of one contender. The server must run on this Linux host."""
+
+    def __init__(self, admin: sa.Connection, name: str) -> None:
+        self.url = admin.engine.url.set(database=name)
+        self._admin = admin
+        self._cpu_seconds: dict[int, float] = {}
+
+    def cpu_seconds(self) -> float:
+        """Return the total of its PostgreSQL sessions, or of the whole MariaDB server.
+
+        A session that has ended counts with its last reading.
+        """
+        for pid in self._process_ids():
+            with suppress(OSError):
+                if Path(f"/proc/{pid}/comm").read_text().startswith(_SERVER_PROGRAMS):
+                    # This is clock_getcpuclockid(3). /proc only counts in steps of 10 ms.
+                    self._cpu_seconds[pid] = time.clock_gettime((~pid << 3) | 2)
+        if not self._cpu_seconds:
+            raise BenchError("expected a database server on this Linux host, to read its CPU time")
+        return sum(self._cpu_seconds.values())
+
+    def _process_ids(self) -> list[int]:
+        if self._admin.dialect.name == "postgresql":
+            return list(self._admin.scalars(sa.text(_SESSIONS), {"name": self.url.database}))
+        pid_file = self._admin.scalar(sa.text("SELECT @@pid_file"))
+        return [int(Path(pid_file).read_text())]
+
+
+@contextmanager
+def temporary_database(kind: str) -> Iterator[Database]:
+    is_postgresql = kind == "postgresql"
+    url = servers.postgresql_url() if is_postgresql else servers.mariadb_url()
+    name = f"bench_{secrets.token_hex(5)}"
+    engine = sa.create_engine(url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
+    with engine.connect() as admin:
+        admin.exec_driver_sql(f"CREATE DATABASE {name}")
+        try:
+            yield Database(admin, name)
+        finally:
+            force = "WITH (FORCE)" if is_postgresql else ""
+            admin.exec_driver_sql(f"DROP DATABASE {name} {force}")
