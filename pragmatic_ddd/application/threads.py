@@ -3,13 +3,13 @@
 Callers accept a ``StartThread`` or ``StartTask`` function, so that tests can control scheduling.
 """
 
+import contextlib
 import contextvars
 import datetime as dt
 import logging
 import os
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterable
 from queue import Empty, SimpleQueue
 
@@ -22,6 +22,10 @@ _logger = logging.getLogger(__name__)
 # A signal that arrives just before a blocking wait does not interrupt it, and its handler runs
 # only afterwards. Waiting in short slices bounds that delay.
 _MAX_WAIT_SECONDS = 1.0
+
+# How long an unused worker thread or database connection is kept. It is longer than the default
+# poll intervals, so that polls keep their connection and its prepared statements.
+IDLE_SECONDS = 30.0
 
 
 class JoinableThread(threading.Thread):
@@ -168,17 +172,17 @@ def start_task(task: Task) -> None:
 
 @attrs.define(eq=False)
 class ReusedThreads:
-    """A thread pool that grows on demand. Only one thread at a time may submit tasks.
+    """A thread pool that grows on demand and shrinks when idle. Callers must take turns.
 
     Starting a thread blocks until it has acquired the GIL, so starting seven for each batch
     costs about a sixth of the batch's time (ADR 0023).
 
-    The pool uses no lock, because Ctrl-C could leave it held. Instead, each idle thread adds a
-    token to ``_idle``. A caller that takes a token must put one task, or ``None``, in ``_tasks``.
+    The pool uses no lock, because Ctrl-C could leave it held. Instead, each idle thread adds its
+    mailbox to ``_idle``. A caller that removes a mailbox must put one task, or ``None``, in it.
     """
 
-    _tasks: "SimpleQueue[Task | None]" = attrs.field(factory=SimpleQueue, init=False)
-    _idle: deque[None] = attrs.field(factory=deque, init=False)
+    # A stack with atomic removal. Light traffic reuses the top thread, so that the others end.
+    _idle: "dict[SimpleQueue[Task | None], None]" = attrs.field(factory=dict, init=False)
     _is_ending: bool = attrs.field(default=False, init=False)
 
     def start(self, task: Task) -> None:
@@ -188,35 +192,39 @@ class ReusedThreads:
             RuntimeError: No more threads can be started.
         """
         self._is_ending = False
-        if self._take_token():
-            self._tasks.put(task)
-        else:
+        if not self._send_to_idle_thread(task):
             start_thread(task.name, lambda: self._work(task))
 
     def end(self) -> None:
         """Stop idle threads now, and busy ones after their task. The pool remains usable."""
         self._is_ending = True
-        while self._take_token():
-            self._tasks.put(None)
+        while self._send_to_idle_thread(None):
+            pass
 
     def _work(self, first: Task) -> None:
+        mailbox: SimpleQueue[Task | None] = SimpleQueue()
         task: Task | None = first
         while task is not None:
             threading.current_thread().name = task.name
-            task.run(before_end=lambda: self._idle.append(None))
+            task.run(before_end=lambda: self._idle.setdefault(mailbox))
             del task  # do not keep the task's data alive while idle
-            task = self._next()
+            task = self._next(mailbox)
 
-    def _next(self) -> Task | None:
-        if self._is_ending and self._take_token():
-            return None
-        return self._tasks.get()
-
-    def _take_token(self) -> bool:
+    def _next(self, mailbox: "SimpleQueue[Task | None]") -> Task | None:
+        with contextlib.suppress(Empty):
+            return mailbox.get(block=not self._is_ending, timeout=IDLE_SECONDS)
         try:
-            self._idle.pop()
-        except IndexError:
+            del self._idle[mailbox]
+        except KeyError:  # a caller has just chosen this thread
+            return mailbox.get()
+        return None
+
+    def _send_to_idle_thread(self, task: Task | None) -> bool:
+        try:
+            mailbox, _ = self._idle.popitem()
+        except KeyError:
             return False
+        mailbox.put(task)
         return True
 
 

@@ -206,6 +206,7 @@ class BatonQueue:
     def put(self, _: None) -> None:
         self.tickets += 1
 
-    def get(self) -> None:
+    def get(self, timeout: float) -> None:
+        """Wait for a ticket. Simulated workers never time out."""
         self.scheduler.wait_for(lambda: self.tickets, None)
         self.tickets -= 1

@@ -165,6 +165,28 @@ def test_the_thread_count_equals_the_peak_concurrency(threads: ReusedThreads) ->
     assert len(running()) == 4
 
 
+def test_light_traffic_after_a_burst_uses_one_thread(threads: ReusedThreads) -> None:
+    all_run = threading.Barrier(4, timeout=DEADLINE.total_seconds())
+    for task in [begun(threads, all_run.wait) for _ in range(4)]:
+        task.join()
+
+    idents: set[int] = set()
+    for _ in range(20):
+        begun(threads, lambda: idents.add(threading.get_ident())).join()
+
+    assert len(idents) == 1
+
+
+def test_idle_threads_time_out_and_lose_no_task(threads, monkeypatch):
+    monkeypatch.setattr(f"{ReusedThreads.__module__}.IDLE_SECONDS", 0.00001)
+    done = threading.Semaphore(0)
+    for _ in range(200):
+        begun(threads, done.release)
+        assert done.acquire(timeout=DEADLINE.total_seconds())
+
+    eventually(lambda: not running())
+
+
 def test_a_thread_is_named_after_its_task(threads: ReusedThreads) -> None:
     names: list[str] = []
     for number in range(2):

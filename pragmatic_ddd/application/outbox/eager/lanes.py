@@ -230,6 +230,11 @@ class LaneTable:
     _left_behind: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _unblocked: bool = attrs.field(default=False, init=False)
 
+    @property
+    def count(self) -> int:
+        """The number of lanes."""
+        return len(self._by_aggregate)
+
     def put(self, one: StoredMessage, give_up_at: float) -> None:
         """Add a message to the lane of its aggregate."""
         aggregate = one.message.aggregate

@@ -62,7 +62,7 @@ def _no_relay() -> None: ...
 class EagerOutboxPublisher:
     """Publishes this process's events within milliseconds of their commit. Thread-safe.
 
-    Its threads start with the first event, are recreated in a forked child, and never keep the
+    Its threads start on demand, are recreated in a forked child, and never keep the
     interpreter alive. At exit, it sends queued messages for up to ``pool.shutdown_timeout`` and
     releases the rest to the relay. Unless the store's mode is ``relay``, it does nothing.
 
@@ -96,6 +96,7 @@ class EagerOutboxPublisher:
     _queue: EagerQueue = attrs.field(init=False)
     _starting: threading.Lock = attrs.field(init=False)
     _threads: list[threading.Thread] = attrs.field(init=False)
+    _worker_count: int = attrs.field(init=False)  # without those that were replaced
     _is_held: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -120,6 +121,7 @@ class EagerOutboxPublisher:
         self._queue = EagerQueue(self.pool.queue_size, self.monotonic, self.pool.queue_bytes)
         self._starting = threading.Lock()
         self._threads = []
+        self._worker_count = 0
 
     def reserve(self, count: int) -> Reservation | None:
         """Reserve queue capacity for events that are about to be inserted.
@@ -241,15 +243,31 @@ class EagerOutboxPublisher:
             self._is_held = False
         return not self._is_held
 
+    def _needs_worker(self) -> bool:
+        return self._worker_count < min(self.pool.workers, self._queue.lane_count)
+
     def _start_threads(self) -> None:
-        if len(self._threads) > self.pool.workers:
+        if not self._needs_worker():
             return
         with self._starting:
             if not self._threads:
                 self._start("outbox-eager-coordinator", self._coordinator(self._queue).run)
                 call_at_exit(self.shutdown)
-            while len(self._threads) <= self.pool.workers:
+            while self._needs_worker():
                 self._start(f"outbox-eager-{len(self._threads)}", self._worker(self._queue).run)
+                self._worker_count += 1
+
+    def _retire_worker(self) -> bool:
+        """Remove the calling worker unless a lane may need it; return whether it was removed."""
+        with self._starting:
+            # Lowered first: a new lane is either seen below, or its commit starts a worker.
+            self._worker_count -= 1
+            if self._needs_worker():
+                self._worker_count += 1
+                return False
+            retired = threading.current_thread()
+            self._threads = [thread for thread in self._threads if thread is not retired]
+            return True
 
     def _replace_worker(self) -> bool:
         """Start a worker in place of one whose send is overdue; return whether it did."""
@@ -280,6 +298,7 @@ class EagerOutboxPublisher:
             delivery=self._delivery,
             send_timeout=self.config.send_timeout,
             replace=self._replace_worker,
+            retire=self._retire_worker,
             may_send=self._may_send,
             health=self.health,
             leave_to_relay=self._leave_to_relay,
@@ -298,6 +317,7 @@ class EagerWorker:
         send_timeout: The duration after which a send is overdue.
         replace: Starts a replacement worker and returns whether it did. If so, this worker exits
             after its current lane.
+        retire: Called when this worker has been idle for a while. Returns whether it must exit.
         may_send: Whether the store allows sending. If not, lanes are left to the relay.
     """
 
@@ -307,6 +327,7 @@ class EagerWorker:
     leave_to_relay: Callable[[int], None]
     send_timeout: dt.timedelta
     replace: Callable[[], bool]
+    retire: Callable[[], bool]
     may_send: Callable[[], bool]
     _sender: Sender = attrs.field(factory=Sender, init=False)
     _is_replaced: bool = attrs.field(default=False, init=False)
@@ -315,10 +336,10 @@ class EagerWorker:
     _reported: object = attrs.field(default=None, init=False)
 
     def run(self) -> None:
-        """Send lanes until the queue is closed and empty, or aborted."""
+        """Send lanes until the queue is shut down, or this worker is retired or replaced."""
         queue = self.queue
         watch = watchdog().watching(self.send_timeout.total_seconds(), self._on_slow)
-        while not self._is_replaced and (run := queue.next_run()) is not None:
+        while not self._is_replaced and (run := queue.next_run(self.retire)) is not None:
             lane, claims = run
             queue.finish(lane, self._deliver(claims, queue, watch))
             # Prepared here, so that it does not delay the next send.

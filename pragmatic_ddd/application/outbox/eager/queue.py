@@ -16,6 +16,7 @@ from pragmatic_ddd.application.outbox.eager.lanes import (
     Lane,
     LaneTable,
 )
+from pragmatic_ddd.application.threads import IDLE_SECONDS
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
 
 
@@ -74,6 +75,11 @@ class EagerQueue:
         """Whether queued messages must no longer be sent."""
         return self._aborted
 
+    @property
+    def lane_count(self) -> int:
+        """The number of aggregates with queued or in-flight messages. Only ``put`` raises it."""
+        return self._lanes.count
+
     def reserve(self, token: str, count: int, expires_at: float) -> bool:
         """Reserve capacity for ``count`` messages and return whether it was available."""
         with self._lock:
@@ -112,10 +118,21 @@ class EagerQueue:
         with self._lock:
             return self._lanes.take_unblocked()
 
-    def next_run(self) -> tuple[Lane, list[ClaimedMessage]] | None:
-        """Wait for a ready lane and take its owned messages. Return ``None`` at shutdown."""
+    def next_run(
+        self, retire: Callable[[], bool] = lambda: False
+    ) -> tuple[Lane, list[ClaimedMessage]] | None:
+        """Wait for a ready lane and take its owned messages. Return ``None`` at shutdown.
+
+        Args:
+            retire: Called after a long wait. If it returns true, the result is ``None`` too.
+        """
         while True:
-            self._for_workers.get()
+            try:
+                self._for_workers.get(timeout=IDLE_SECONDS)
+            except queue.Empty:
+                if retire():
+                    return None
+                continue
             with self._lock:
                 lane = None if self._aborted else self._lanes.take_ready()
                 if lane is not None:

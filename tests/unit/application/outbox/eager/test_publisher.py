@@ -967,6 +967,43 @@ def test_wait_until_idle_returns_false_on_timeout(
     assert is_idle(eager)
 
 
+def test_workers_start_as_aggregates_need_them_and_end_when_idle(
+    make_eager, publisher, gate, monkeypatch
+):
+    monkeypatch.setattr(f"{EagerQueue.__module__}.IDLE_SECONDS", 0.001)
+    eager = make_eager(workers=2)
+    worker_counts = []
+    with publisher.always(waits_for(gate)):
+        for number, aggregate in enumerate("aabc"):
+            push(eager, a_message(f"m{number}", of=aggregate))
+            worker_counts.append(len(eager._threads) - 1)
+        _coordinator, *workers = eager._threads
+        gate.set()
+        eventually(lambda: not any(worker.is_alive() for worker in workers))
+
+    push(eager, a_message("later"))
+
+    assert is_idle(eager)
+    assert worker_counts == [1, 1, 2, 2]
+    assert len(publisher.delivered) == 5
+
+
+def test_a_worker_stays_for_an_event_that_arrives_as_it_times_out(eager, publisher, monkeypatch):
+    monkeypatch.setattr(f"{EagerQueue.__module__}.IDLE_SECONDS", 0.001)
+    retire = EagerOutboxPublisher._retire_worker
+    late = [a_message("late")]
+
+    def commit_then_retire(self):
+        if self is eager and late and is_idle(eager):
+            push(eager, late.pop())
+        return retire(self)
+
+    monkeypatch.setattr(EagerOutboxPublisher, "_retire_worker", commit_then_retire)
+    push(eager, a_message("first"))
+
+    eventually(lambda: publisher.delivered_ids() == ["first", "late"])
+
+
 def test_threads_that_could_not_be_started_are_started_with_the_next_event(
     make_eager: MakeEager, publisher: ScriptedPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
