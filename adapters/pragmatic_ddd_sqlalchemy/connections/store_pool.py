@@ -13,7 +13,10 @@ For an engine whose connector works only on the application's loop, see ``applic
 import asyncio
 import concurrent.futures
 import contextlib
+import functools
+import logging
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -22,7 +25,8 @@ import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd.application.process import reset_in_child
-from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.application.threads import IDLE_SECONDS, WakeUp, start_thread
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     application_loop_of,
     callback_loop,
@@ -30,15 +34,22 @@ from pragmatic_ddd_sqlalchemy.connections.application_loop import (
 )
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
 from pragmatic_ddd_sqlalchemy.connections.event_loops import LoopThread, call_on, close_connections
-from pragmatic_ddd_sqlalchemy.connections.pools import with_new_pool
+from pragmatic_ddd_sqlalchemy.connections.shrinking_pool import ShrinkingPool
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 
 T = TypeVar("T")
+
+_logger = logging.getLogger(__name__)
+
+_CHECKS_PER_IDLE_PERIOD = 6
+_JOIN_SECONDS = 5.0
 
 
 @attrs.define(eq=False)
 class StorePool:
     """Runs database work from any thread, on a sync or an async driver. Thread-safe.
+
+    While a separate pool has connections, a thread closes those that are no longer needed.
 
     Attributes:
         engine: The application's engine; for an ``AsyncEngine``, its ``sync_engine``.
@@ -50,9 +61,14 @@ class StorePool:
     is_separate: bool = False
     _thread: LoopThread = attrs.field(factory=lambda: LoopThread("outbox-store-loop"), init=False)
     # By the application's loop that they are used on, or by None.
-    _own: dict[asyncio.AbstractEventLoop | None, sa.Engine] = attrs.field(factory=dict, init=False)
-    _inherited: list[sa.Engine] = attrs.field(factory=list, init=False)
-    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
+    _own: dict[asyncio.AbstractEventLoop | None, ShrinkingPool] = attrs.field(
+        factory=dict, init=False
+    )
+    _inherited: list[ShrinkingPool] = attrs.field(factory=list, init=False)
+    _cleaner: threading.Thread | None = attrs.field(default=None, init=False)
+    _stop_cleaner: WakeUp = attrs.field(factory=WakeUp, init=False)
+    # Reentrant: a signal handler may call the store.
+    _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False)
 
     def __attrs_post_init__(self) -> None:
         dialect = self.engine.dialect
@@ -68,7 +84,7 @@ class StorePool:
         """
         with untraced():
             if not self.engine.dialect.is_async:
-                return work(self._engine_for(None))
+                return self._call(work, None)
             try:
                 return self._run_on_a_loop(work)
             except Exception as error:
@@ -80,6 +96,12 @@ class StorePool:
         """Close the separate pools and the event loop. The next call opens new ones."""
         for loop in list(self._own):
             self._close_pool(loop)
+        with self._lock:
+            cleaner = self._cleaner
+            self._cleaner = None
+            self._stop_cleaner.notify()
+        if cleaner is not None:
+            cleaner.join(_JOIN_SECONDS)  # it may be closing a connection on the event loop
         self._thread.stop()
 
     def _run_on_a_loop(self, work: Callable[[sa.Engine], T]) -> T:
@@ -88,7 +110,7 @@ class StorePool:
         if loop is None or not application.is_required:
             token = callback_loop.set(loop)
             try:
-                return call_on(self._thread.loop, _run_async(work, self._engine_for(None)))
+                return call_on(self._thread.loop, _run_async(lambda: self._call(work, None)))
             except Exception as error:
                 if loop is None or not is_wrong_loop(error):
                     raise
@@ -96,7 +118,7 @@ class StorePool:
             finally:
                 callback_loop.reset(token)
         try:
-            return self._call_on_application(loop, _run_async(work, self._engine_for(loop)))
+            return self._call_on_application(loop, _run_async(lambda: self._call(work, loop)))
         finally:
             if not application.is_required:  # as this call has shown
                 self._close_pool(loop)
@@ -113,38 +135,83 @@ class StorePool:
                 "has stopped or is blocked by shutdown()"
             ) from error
 
-    def _engine_for(self, loop: asyncio.AbstractEventLoop | None) -> sa.Engine:
+    def _call(self, work: Callable[[sa.Engine], T], loop: asyncio.AbstractEventLoop | None) -> T:
         if not self.is_separate:
-            return self.engine
+            return work(self.engine)
         with self._lock:
             if loop not in self._own:
-                self._own[loop] = with_new_pool(self.engine)
-            return self._own[loop]
+                self._own[loop] = ShrinkingPool(self.engine)
+            own = self._own[loop]
+        try:
+            with own.borrow() as engine:
+                return work(engine)
+        finally:
+            self._start_cleaner()
+
+    def _can_shrink(self) -> bool:
+        return any(own.can_shrink for own in self._own.values())
+
+    def _start_cleaner(self) -> None:
+        # A call that has committed must not fail for lack of a thread. The next one tries again.
+        with self._lock, contextlib.suppress(RuntimeError, ConfigurationError):
+            if self._cleaner is None and self._can_shrink():
+                self._stop_cleaner = WakeUp()
+                # Weak, so that a store that is never closed can still be garbage collected.
+                step = weakref.WeakMethod(self._close_spare)
+                clean = functools.partial(_repeat, step, self._stop_cleaner)
+                self._cleaner = start_thread("outbox-pool-cleaner", clean)
+
+    def _close_spare(self) -> bool:
+        """Close the spare connections, and return whether the calling thread is still needed."""
+        try:
+            for loop, own in self._own.copy().items():
+                for pool in own.remove_spare(IDLE_SECONDS):
+                    self._dispose(pool, loop)
+        except Exception:  # must not stop the thread
+            _logger.exception("closing an idle database connection failed")
+        with self._lock:
+            if not self._can_shrink():
+                self._cleaner = None
+            return self._cleaner is threading.current_thread()
 
     def _close_pool(self, loop: asyncio.AbstractEventLoop | None) -> None:
         with self._lock:
             own = self._own.pop(loop, None)
-        if own is None:
-            return
-        if not own.dialect.is_async:
-            own.pool.dispose()
+        if own is not None:
+            for pool in own.remove_all():
+                self._dispose(pool, loop)
+
+    def _dispose(self, pool: sa.Pool, loop: asyncio.AbstractEventLoop | None) -> None:
+        if not self.engine.dialect.is_async:
+            pool.dispose()
         elif loop is None:
-            call_on(self._thread.loop, close_connections(own.pool))
-        elif loop is application_loop_of(own).available():
+            call_on(self._thread.loop, close_connections(pool))
+        elif loop is application_loop_of(self.engine).available():
             with contextlib.suppress(OutboxStoreError):
-                self._call_on_application(loop, close_connections(own.pool))
+                self._call_on_application(loop, close_connections(pool))
         elif not loop.is_closed():  # waiting would block it
-            asyncio.run_coroutine_threadsafe(close_connections(own.pool), loop)
+            asyncio.run_coroutine_threadsafe(close_connections(pool), loop)
 
     def _reset_after_fork(self) -> None:
         # Keep a reference: garbage collection could close the parent's connections.
         self._inherited += self._own.values()
-        self._own, self._lock = {}, threading.Lock()
+        self._own = {}
+        self._cleaner = None
+        self._stop_cleaner = WakeUp()
+        self._lock = threading.RLock()
 
 
-async def _run_async(work: Callable[[sa.Engine], T], engine: sa.Engine) -> T:
+def _repeat(step: weakref.WeakMethod[Callable[[], bool]], stop: WakeUp) -> None:
+    while not stop.sleep(IDLE_SECONDS / _CHECKS_PER_IDLE_PERIOD):
+        method = step()
+        if method is None or not method():
+            return
+        del method
+
+
+async def _run_async(work: Callable[[], T]) -> T:
     try:
-        result: T = await greenlet_spawn(work, engine)
+        result: T = await greenlet_spawn(work)
     except asyncio.CancelledError as error:
         raise OutboxStoreError("the call to the database was interrupted") from error
     except Exception as error:

@@ -1,0 +1,166 @@
+"""A connection pool that uses as few connections as it can, so that the others can be closed.
+
+SQLAlchemy's pool rotates through its connections, so even one poll a second keeps all of them in
+use. It has no public way to change that order in a copy, or to remove a single connection. Each
+concurrent caller therefore borrows its own copy of the engine, whose pool holds one connection.
+"""
+
+import asyncio
+import contextlib
+import math
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from weakref import WeakSet
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
+from sqlalchemy.pool import ConnectionPoolEntry
+from sqlalchemy.util import await_only
+
+from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
+from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, with_new_pool
+
+# Polls with similar intervals coincide, which would keep a connection open for each of them. In a
+# quiet pool, with fewer than this many calls in this time, they take turns on the first one.
+_QUIET_CALLS = 20
+_QUIET_SECONDS = 2.0
+_TURN_SECONDS = 0.1  # a longer call is not worth waiting for
+_TURN_CHECKS = 50
+
+
+@attrs.define(eq=False)
+class _EngineCopy:
+    engine: sa.Engine
+    borrowers: int = 0
+    borrowed_at: float = 0.0
+    returned_at: float = 0.0
+
+    def is_spare(self, unused_since: float) -> bool:
+        pool = self.engine.pool
+        has_several = isinstance(pool, sa.QueuePool) and pool.checkedin() > 1
+        return not self.borrowers and (has_several or self.returned_at <= unused_since)
+
+
+class ShrinkingPool:
+    """Lends out copies of an engine, within the limit and the timeout of its pool. Thread-safe.
+
+    With an async driver, all borrowers must run on the same event loop.
+    """
+
+    def __init__(self, engine: sa.Engine) -> None:
+        self._engine = engine
+        self._capacity = capacity_of(engine) or sys.maxsize
+        self._timeout = engine.pool.timeout() if isinstance(engine.pool, sa.QueuePool) else None
+        semaphore = asyncio.Semaphore if engine.dialect.is_async else threading.Semaphore
+        self._slots = semaphore(self._capacity)
+        self._copies: list[_EngineCopy] = []
+        self._entries: WeakSet[ConnectionPoolEntry] = WeakSet()
+        self._call_times = deque([-math.inf], maxlen=_QUIET_CALLS)
+        self._has_connected = False
+        self._lock = threading.RLock()  # a signal handler may call the store
+
+    @property
+    def can_shrink(self) -> bool:
+        """Whether it may hold connections that could become spare."""
+        return bool(self._copies) and isinstance(self._engine.pool, sa.QueuePool)
+
+    @contextlib.contextmanager
+    def borrow(self) -> Iterator[sa.Engine]:
+        """Lend the oldest free copy, whose connection has prepared the most statements.
+
+        Raises:
+            sqlalchemy.exc.TimeoutError: None became free within the engine's ``pool_timeout``.
+        """
+        if not self._acquire_slot():
+            raise PoolTimeoutError(
+                f"all {self._capacity} connection(s) of the store's pool were in use for "
+                f"{self._timeout} s: raise the engine's pool_size or max_overflow"
+            )
+        try:
+            copy = self._take_copy()
+            try:
+                yield copy.engine
+            finally:
+                with self._lock:
+                    copy.borrowers -= 1
+                    copy.returned_at = time.monotonic()
+        finally:
+            self._slots.release()
+
+    def remove_spare(self, idle_seconds: float) -> list[sa.Pool]:
+        """Remove the copies that were not needed for this long. The caller closes their pools."""
+        unused_since = time.monotonic() - idle_seconds
+        with self._lock:
+            return self._remove([copy for copy in self._copies if copy.is_spare(unused_since)])
+
+    def remove_all(self) -> list[sa.Pool]:
+        """Remove all copies. The caller closes their pools."""
+        with self._lock:
+            return self._remove(self._copies)
+
+    def _remove(self, copies: list[_EngineCopy]) -> list[sa.Pool]:
+        self._copies = [copy for copy in self._copies if copy not in copies]
+        return [copy.engine.pool for copy in copies]
+
+    def _acquire_slot(self) -> bool:
+        if isinstance(self._slots, asyncio.Semaphore):
+            return await_only(_acquire_within(self._slots, self._timeout))
+        return self._slots.acquire(timeout=self._timeout)
+
+    def _take_copy(self) -> _EngineCopy:
+        self._call_times.append(time.monotonic())
+        checks_left = _TURN_CHECKS
+        while True:
+            with self._lock:
+                if not (checks_left and self._should_wait_for_first()):
+                    copy = self._free_copy() or self._add_copy()
+                    copy.borrowers += 1
+                    copy.borrowed_at = time.monotonic()
+                    return copy
+            checks_left -= 1
+            sleep(_TURN_SECONDS / _TURN_CHECKS)
+
+    def _should_wait_for_first(self) -> bool:
+        if not self._copies or self._free_copy() is self._copies[0]:
+            return False
+        now = time.monotonic()
+        is_quiet = now - self._call_times[0] > _QUIET_SECONDS
+        return is_quiet and now - self._copies[0].borrowed_at < _TURN_SECONDS
+
+    def _free_copy(self) -> _EngineCopy | None:
+        # The first connection initializes the dialect, and only callers of its pool wait for that.
+        must_share = not (self._has_connected and self.can_shrink)
+        return next((copy for copy in self._copies if must_share or not copy.borrowers), None)
+
+    def _add_copy(self) -> _EngineCopy:
+        copy = _EngineCopy(with_new_pool(self._engine))
+        sa.event.listen(copy.engine.pool, "connect", self._on_connect)
+        sa.event.listen(copy.engine.pool, "invalidate", self._on_invalidate)
+        self._copies.append(copy)
+        return copy
+
+    def _on_connect(self, _connection: object, entry: ConnectionPoolEntry) -> None:
+        with self._lock:
+            self._entries.add(entry)
+            self._has_connected = True
+
+    def _on_invalidate(
+        self, _connection: object, lost: ConnectionPoolEntry, _error: object
+    ) -> None:
+        """Replace the other connections at their next use, so that an outage fails one call."""
+        with self._lock:
+            others = [entry for entry in self._entries if entry is not lost]
+        for entry in others:
+            entry.invalidate(soft=True)
+
+
+async def _acquire_within(semaphore: asyncio.Semaphore, seconds: float | None) -> bool:
+    try:
+        async with asyncio.timeout(seconds):
+            return await semaphore.acquire()
+    except TimeoutError:
+        return False
