@@ -66,6 +66,8 @@ def fault_cases(*, quick: bool) -> list[Case]:
                 (DATABASES[(number + turn) % 3], STYLES[(number + turn) % 2], brokers[-turn])
                 for turn in (0, 1)
             ]
+            if scenario == "mixed_releases":  # their statements differ most on PostgreSQL
+                chosen = [("postgresql", "sync", LOCAL), ("postgresql", "async", "redis")]
         else:
             chosen = list(itertools.product(DATABASES, STYLES, brokers))
         cases += [Case(scenario, *one) for one in chosen]
@@ -102,7 +104,9 @@ def run_cases(cases: Sequence[Case], folder: Path, *, concurrency: int = 4) -> d
     totals, problems = dict.fromkeys(("runs", "calls", *VIOLATIONS), 0), []
     for case, child in zip(cases, children, strict=True):
         if child.status:
-            problems.append(f"{case} did not finish; see {folder / str(case)}")
+            log = (folder / str(case) / "run.log").read_text()
+            last_line = log.rstrip().rpartition("\n")[2]
+            problems.append(f"{case} did not finish: {last_line}; see {folder / str(case)}")
             continue
         figures = json.loads((folder / str(case) / "figures.json").read_text()) | {"runs": 1}
         totals = {name: count + figures[name] for name, count in totals.items()}

@@ -6,7 +6,7 @@ In every run, the call ``FAILING`` is dead-lettered. All other queues must drain
 import contextlib
 import signal
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import attrs
@@ -53,16 +53,19 @@ class Run:
 
     def start(self, **changes: Any) -> Child:  # noqa: ANN401  # fields of Worker
         """Start a worker, and wait until it is running or has ended."""
-        worker = attrs.evolve(self.worker, **changes)
-        if (child := self._started(worker)).status == 1:
+        return self.start_program(attrs.evolve(self.worker, **changes).run)
+
+    def start_program(self, program: Callable[[], None]) -> Child:
+        """Like ``start``, for a function that runs a worker."""
+        if (child := self._started(program)).status == 1:
             # On a busy machine, a start can exceed the timeouts that follow from the short leases.
             print("a worker failed to start, and is started once more")
             self._children.remove(child)
-            child = self._started(worker)
+            child = self._started(program)
         return child
 
-    def _started(self, worker: Worker) -> Child:
-        child = self.fork(worker.run)
+    def _started(self, program: Callable[[], None]) -> Child:
+        child = self.fork(program)
         ready = self.folder / f"ready-{child.pid}"
         self.wait(lambda: ready.exists() or child.has_ended(), "a worker to start")
         return child
@@ -98,6 +101,16 @@ class Run:
                         )
                     self._expected |= {Call(name, order.id, step) for name in self.subscribers}
         self._step += steps
+
+    @contextlib.contextmanager
+    def holding(self, point: str, steps: int = 2) -> Iterator[None]:
+        """Commit events, and keep the threads that reach a failpoint there while the block runs."""
+        (self.folder / f"held-{point}").unlink(missing_ok=True)
+        (self.folder / f"hold-{point}").touch()
+        self.write(steps)
+        self.wait((self.folder / f"held-{point}").exists, f"the failpoint {point}")
+        yield
+        (self.folder / f"hold-{point}").unlink()
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         deadline = time.monotonic() + self.patience

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 
 from pragmatic_ddd.errors import SubscriptionError
 from tests.acceptance.brokers.catalogue import broker
+from tests.acceptance.faults.durable.mixed_releases import mixed_releases
 from tests.acceptance.faults.durable.run import Run
 from tests.acceptance.faults.durable.shop import TABLES
 from tests.acceptance.faults.durable.verdict import Call
@@ -69,7 +70,7 @@ def _rebalance(run: Run) -> None:
     """A second member joins while the first has unstored messages; then the first leaves."""
     first = run.start()
     run.write()
-    with _holding(run, "before_store"):
+    with run.holding("before_store"):
         run.start()
         run.write()
         time.sleep(LEASE_SECONDS)
@@ -84,8 +85,8 @@ def _outage(run: Run) -> None:
     is_sqlite = run.engine.name == "sqlite"
     with contextlib.ExitStack() as outage:
         with (
-            _holding(run, "before_single" if is_sqlite else "in_single"),
-            _holding(run, "before_store"),
+            run.holding("before_single" if is_sqlite else "in_single"),
+            run.holding("before_store"),
         ):
             if is_sqlite:
                 outage.enter_context(_write_lock(run, run.patience))
@@ -134,16 +135,6 @@ def _write_until(run: Run, is_reached: Callable[[], bool], point: str) -> None:
 
 
 @contextlib.contextmanager
-def _holding(run: Run, point: str) -> Iterator[None]:
-    """Commit events, and keep the threads that reach a failpoint there while the block runs."""
-    (run.folder / f"hold-{point}").touch()
-    run.write()
-    run.wait((run.folder / f"held-{point}").exists, f"the failpoint {point}")
-    yield
-    (run.folder / f"hold-{point}").unlink()
-
-
-@contextlib.contextmanager
 def _write_lock(run: Run, timeout: float) -> Iterator[None]:
     with contextlib.closing(sqlite3.connect(str(run.engine.url.database), timeout)) as connection:
         connection.execute("BEGIN IMMEDIATE")
@@ -167,4 +158,5 @@ SCENARIOS: dict[str, Callable[[Run], None]] = {
     **{f"suspend_{point}": functools.partial(_suspend, point) for point in _SUSPEND_POINTS},
     "rebalance": _rebalance,
     **{f"kill_{point}": functools.partial(_kill, point) for point in _KILL_POINTS},
+    "mixed_releases": mixed_releases,
 }
