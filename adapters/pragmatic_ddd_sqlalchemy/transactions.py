@@ -3,6 +3,7 @@
 import random
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
 import attrs
@@ -36,6 +37,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
 )
 
 T = TypeVar("T")
+_Begin = Callable[[sa.Connection], AbstractContextManager[object]]
 
 _MAX_ATTEMPTS = 8
 _BASE_BACKOFF_SECONDS = 0.002
@@ -164,7 +166,7 @@ class StoreTransactions:
 
     The transactions use READ COMMITTED without changing the engine's isolation level. A write is
     retried a few times after a conflict, and on another connection if the server has become
-    read-only.
+    read-only. ``begin_write`` begins each write transaction.
     """
 
     engine: sa.Engine
@@ -173,6 +175,7 @@ class StoreTransactions:
     pool: StorePool = attrs.field(
         default=attrs.Factory(lambda self: StorePool(self.engine), takes_self=True)
     )
+    begin_write: _Begin = sa.Connection.begin
     _connections: InterruptibleConnections = attrs.field(
         default=attrs.Factory(lambda self: InterruptibleConnections(self.engine), takes_self=True),
         init=False,
@@ -193,12 +196,12 @@ class StoreTransactions:
         with translated(table=self.table):
             for attempt in range(1, _MAX_ATTEMPTS):
                 try:
-                    return self._once(work, {}, self.dialect.opening)
+                    return self._once(work, {}, self.dialect.opening, self.begin_write)
                 except DBAPIError as error:
                     if not is_conflict(error) and not is_read_only(error):
                         raise
                 back_off(attempt)
-            return self._once(work, {}, self.dialect.opening)
+            return self._once(work, {}, self.dialect.opening, self.begin_write)
 
     @property
     def can_autocommit(self) -> bool:
@@ -268,6 +271,7 @@ class StoreTransactions:
         work: Callable[[sa.Connection], T],
         options: Mapping[str, Any],
         opening: Sql | None = None,
+        begin: _Begin = sa.Connection.begin,
     ) -> T:
         def transaction(engine: sa.Engine) -> T:
             with self._connections.connect(engine) as connection:
@@ -276,7 +280,7 @@ class StoreTransactions:
                 connection.execution_options(**options)
                 if self.dialect.isolation_level is not None:
                     set_isolation_level(connection, self.dialect.isolation_level)
-                with connection.begin():
+                with begin(connection):
                     check_character_set(connection)
                     if opening is not None:
                         opening.execute(connection)

@@ -132,7 +132,10 @@ class TimerLoop:
     def _next_due(self, within: dt.timedelta) -> dict[TimerKind, dt.timedelta]:
         if not (self._firing.event_types or self._firing.sagas):
             return {}
-        return self._transactions.read(lambda connection: self._firing.next_due(connection, within))
+        # On other databases, ``single`` would begin a write transaction.
+        is_postgresql = self._timers.store.engine.dialect.name == "postgresql"
+        run = self._transactions.single if is_postgresql else self._transactions.read
+        return run(lambda connection: self._firing.next_due(connection, within))
 
     def _poll(self) -> dict[TimerKind, dt.timedelta]:
         try:

@@ -18,7 +18,7 @@ from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 _INFO_KEY = "pragmatic_ddd.connection_capacity"
 _MYSQL = sa.text("""
 SELECT @@character_set_client, @@character_set_connection,
-    COALESCE(@@character_set_results, 'utf8mb4'), @@max_allowed_packet
+    COALESCE(@@character_set_results, 'utf8mb4'), @@max_allowed_packet, @@wait_timeout
 """)
 _POSTGRESQL = sa.text(
     "SELECT current_setting('client_encoding'), current_setting('default_transaction_isolation')"
@@ -38,11 +38,13 @@ class ConnectionLimits:
         max_packet_bytes: The server's packet size limit, or ``None`` if it has none.
         autocommit_isolation: On PostgreSQL, the isolation level of a statement outside a
             transaction. The engine's level has no effect on it.
+        wait_timeout_seconds: On MySQL and MariaDB, how long the server keeps an idle session.
     """
 
     problems: tuple[str, ...] = ()
     max_packet_bytes: int | None = None
     autocommit_isolation: str | None = None
+    wait_timeout_seconds: int | None = None
 
 
 def limits_of(connection: sa.Connection) -> ConnectionLimits:
@@ -97,10 +99,11 @@ def _query_limits(connection: sa.Connection) -> ConnectionLimits:
             autocommit_isolation=str(isolation).upper(),
         )
     if connection.dialect.name in ("mysql", "mariadb"):
-        *character_sets, packet = connection.execute(_MYSQL).one()
+        *character_sets, packet, wait_timeout = connection.execute(_MYSQL).one()
         return ConnectionLimits(
             problems=_problems({*map(str, character_sets)} - {"utf8mb4"}, "charset=utf8mb4"),
             max_packet_bytes=int(packet),
+            wait_timeout_seconds=int(wait_timeout),
         )
     return ConnectionLimits()
 

@@ -126,6 +126,15 @@ def check_not_aborted(connection: sa.Connection) -> None:
         raise OutboxStoreError(_ALREADY_ENDED)
 
 
+def is_abort_check_speculative(connection: sa.Connection) -> bool:
+    """Return whether ``check_not_aborted`` would query the server although no error was seen."""
+    return (
+        connection.dialect.name == "postgresql"
+        and _transaction_status(connection) is None
+        and connection.get_transaction() not in _tracker().with_error
+    )
+
+
 def _begins_late(connection: sa.Connection) -> bool:
     """Return whether the SQLite driver delays BEGIN, so that being idle implies no rollback."""
     if connection.dialect.name != "sqlite":

@@ -45,8 +45,13 @@ _CANCEL_AGAIN_SECONDS = 0.5
 _SESSION_KEY = "pragmatic_ddd.server_session"
 _HOOKED = "_pragmatic_ddd_interruptible"
 
-# After SET ROLE, PostgreSQL hides even the user's own sessions. The rollback restores the role.
-_POSTGRESQL_LOGIN_ROLE = sa.text("SELECT set_config('role', 'none', true)")
+# After SET ROLE, PostgreSQL hides even the user's own sessions. This returns the previous role,
+# which the end of the transaction restores. OFFSET makes the server read it before the change.
+_POSTGRESQL_LOGIN_ROLE = sa.text(
+    "SELECT previous, set_config('role', 'none', true)"
+    " FROM (SELECT current_setting('role') AS previous OFFSET 0) AS setting"
+)
+_POSTGRESQL_SET_ROLE = sa.text("SELECT set_config('role', :role, true)")
 # A session's id may be reused after a restart or a failover; together with this marker it is not.
 _POSTGRESQL_MARKER = (
     "SELECT CAST(EXTRACT(EPOCH FROM backend_start) AS text) FROM pg_stat_get_activity({id:d})"
@@ -282,10 +287,14 @@ def terminate_suspended(connection: sa.Connection) -> None:
 
     PostgreSQL counts them as active, so ``idle_in_transaction_session_timeout`` does not apply.
     """
-    with _optional(connection, "terminate the sessions of suspended processes"):
-        connection.execute(_POSTGRESQL_LOGIN_ROLE)
+    with _optional(connection, "terminate the sessions of suspended processes") as savepoint:
+        role = connection.scalar(_POSTGRESQL_LOGIN_ROLE)
         for session_id, _ in connection.execute(_POSTGRESQL_TERMINATE_SUSPENDED):
             _logger.warning("terminated server session %d of an unresponsive process", session_id)
+        # A rollback would restore the role too, but make psycopg discard its prepared statements.
+        if role != "none":
+            connection.execute(_POSTGRESQL_SET_ROLE, {"role": role})
+        savepoint.commit()
 
 
 def _replace_connections(engine: sa.Engine) -> None:
@@ -452,12 +461,12 @@ def _terminate(connection: sa.Connection, session: ServerSession) -> None:
 
 
 @contextlib.contextmanager
-def _optional(connection: sa.Connection, action: str) -> Iterator[None]:
+def _optional(connection: sa.Connection, action: str) -> Iterator[sa.Transaction]:
     """Run statements that the caller can do without, if the role lacks a privilege."""
     begin = connection.begin_nested if connection.in_transaction() else connection.begin
     try:
-        with contextlib.closing(begin()):  # nothing to commit
-            yield
+        with contextlib.closing(begin()) as transaction:  # rolled back unless the caller commits
+            yield transaction
     except DBAPIError as error:
         if error.connection_invalidated:
             raise

@@ -132,6 +132,8 @@ class Statements(Generic[T]):
         count_attempt: Fenced. Adds one attempt.
         retry_later: Fenced. The delay is capped at ``horizon``.
         mark_failed: Fenced.
+        find_reschedulable: Locks nothing. Returns an id or NULL each for rows that are ``due``,
+            ``beyond_horizon`` and ``future_dated``; see the next statements.
         lock_blocked: Selects, among the first ``limit`` due rows, those that a FAILED row blocks.
         lock_blockers: Locks the FAILED rows of the given aggregates against a replay or skip.
         park: Postpones rows by id.
@@ -165,6 +167,7 @@ class Statements(Generic[T]):
     count_attempt: T
     retry_later: T
     mark_failed: T
+    find_reschedulable: T
     lock_blocked: T
     lock_blockers: T
     park: T
@@ -236,6 +239,9 @@ class IOutboxDialect(Protocol):
         lock_due_from: Like ``lock_due``, but only for rows due at ``:due_from`` or later that are
             unclaimed and have never failed, whether or not an older row blocks them. ``None`` if
             resuming gains nothing on this database.
+        find_due: Returns the id of a due row, even a locked or blocked one, or NULL. It locks no
+            row, but fails where ``lock_due`` would, as on a read-only server. ``None`` if it would
+            be no cheaper than a claim.
         has_concurrent_writers: Whether two transactions can write concurrently.
         min_server_version: The minimum server version, for error messages.
     """
@@ -255,6 +261,10 @@ class IOutboxDialect(Protocol):
     @property
     @abstractmethod
     def lock_due_from(self) -> Sql | None: ...
+
+    @property
+    @abstractmethod
+    def find_due(self) -> Sql | None: ...
 
     @property
     @abstractmethod

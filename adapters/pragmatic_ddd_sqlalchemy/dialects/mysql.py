@@ -189,6 +189,24 @@ FOR UPDATE {of_o} SKIP LOCKED
     park="""
 UPDATE {ids} {by_id} SET o.due_at = {parked_until}
 """,
+    find_reschedulable="""
+SELECT (
+    SELECT o.id FROM {outbox} AS o FORCE INDEX ({due})
+    WHERE o.due_sort <= UTC_TIMESTAMP(6)
+    ORDER BY o.due_sort, o.id LIMIT 1
+) AS due, (
+    SELECT o.id FROM {outbox} AS o FORCE INDEX ({due})
+    WHERE o.due_sort > UTC_TIMESTAMP(6) + INTERVAL :horizon SECOND
+    ORDER BY o.due_sort, o.id LIMIT 1
+) AS beyond_horizon, (
+    SELECT min(o.id) FROM (
+        SELECT d.id, d.claimed_at, d.created_at, d.claim_token, d.failures
+        FROM {outbox} AS d FORCE INDEX ({due})
+        WHERE d.due_sort > UTC_TIMESTAMP(6)
+        ORDER BY d.due_sort, d.id LIMIT :limit
+    ) AS o WHERE {ahead}
+) AS future_dated
+""",
     lock_beyond_horizon="""
 SELECT o.id FROM {outbox} AS o FORCE INDEX ({due})
 WHERE o.due_sort > UTC_TIMESTAMP(6) + INTERVAL :horizon SECOND
@@ -463,6 +481,7 @@ class MySqlDialect:
     isolation_level: str | None = None
     opening: Sql | None = _OPENING
     lock_due_from: Sql | None = None
+    find_due: Sql | None = None
     has_concurrent_writers: bool = True
     min_server_version: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
     _insert: _MySqlInsert

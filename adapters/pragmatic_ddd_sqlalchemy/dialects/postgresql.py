@@ -173,6 +173,25 @@ FOR SHARE OF f SKIP LOCKED
     park="""
 UPDATE {outbox} AS o SET due_at = {parked_until} WHERE o.id = ANY (ARRAY({ids}))
 """,
+    find_reschedulable="""
+SELECT (
+    SELECT o.id FROM {outbox} AS o
+    WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= (SELECT clock_timestamp())
+    ORDER BY o.due_at, o.id LIMIT 1
+) AS due, (
+    SELECT o.id FROM {outbox} AS o
+    WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at
+        > (SELECT clock_timestamp() + make_interval(secs => CAST(:horizon AS float)))
+    ORDER BY o.due_at, o.id LIMIT 1
+) AS beyond_horizon, (
+    SELECT min(o.id) FROM (
+        SELECT d.id, d.claimed_at, d.created_at, d.claim_token, d.failures
+        FROM {outbox} AS d
+        WHERE d.status IN ('PENDING', 'PROCESSING') AND d.due_at > (SELECT clock_timestamp())
+        ORDER BY d.due_at, d.id LIMIT :limit
+    ) AS o WHERE {ahead}
+) AS future_dated
+""",
     lock_beyond_horizon="""
 SELECT o.id FROM {outbox} AS o
 WHERE o.status IN ('PENDING', 'PROCESSING')
@@ -271,6 +290,16 @@ WHERE (o.due_at, o.id) >= ((SELECT CAST(CAST(:due_from AS text) AS timestamptz))
     AND CASE WHEN {waits} THEN true ELSE false END
 ORDER BY o.due_at, o.id LIMIT :limit
 FOR UPDATE OF o SKIP LOCKED
+"""
+
+# The second column needs a writable server and the UPDATE privilege. Without it, an idle relay
+# would not notice that its server has been demoted.
+_FIND_DUE = """
+SELECT (
+    SELECT o.id FROM {outbox} AS o
+    WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= (SELECT clock_timestamp())
+    ORDER BY o.due_at, o.id LIMIT 1
+), (SELECT 1 FROM {outbox} WHERE false FOR UPDATE)
 """
 
 # The predecessor check is a scalar subquery, which is probed per row. EXISTS could become a hash of
@@ -434,6 +463,7 @@ class PostgreSqlDialect:
     isolation_level: str | None = "READ COMMITTED"
     opening: Sql | None = None
     lock_due_from: Sql
+    find_due: Sql
     has_concurrent_writers: bool = True
     min_server_version: str = "PostgreSQL 12 (AS MATERIALIZED)"
     _insert: _PostgreSqlInsert
@@ -450,6 +480,7 @@ class PostgreSqlDialect:
             insert=_PostgreSqlInsert.for_table(table, dialect),
             insert_unconfirmed=_PostgreSqlInsert.for_table(table, dialect, _INSERT_UNCONFIRMED),
             lock_due_from=render(_LOCK_DUE_FROM, names),
+            find_due=render(_FIND_DUE, names),
             take=render(_TAKE, names),
             park_successors=render(_PARK_SUCCESSORS, names),
         )

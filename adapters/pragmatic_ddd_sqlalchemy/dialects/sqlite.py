@@ -177,6 +177,25 @@ WHERE f.status NOT IN ('SENT', 'SKIPPED')
     AND f.status = 'FAILED'
 """,
     park="UPDATE {outbox} AS o SET due_at = {parked_until} WHERE o.id IN ({ids})",
+    find_reschedulable="""
+SELECT (
+    SELECT o.id FROM {outbox} AS o
+    WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= {now}
+    ORDER BY o.due_at, o.id LIMIT 1
+) AS due, (
+    SELECT o.id FROM {outbox} AS o
+    WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at
+        > strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', :horizon)) || '000'
+    ORDER BY o.due_at, o.id LIMIT 1
+) AS beyond_horizon, (
+    SELECT min(o.id) FROM (
+        SELECT d.id, d.claimed_at, d.created_at, d.claim_token, d.failures
+        FROM {outbox} AS d
+        WHERE d.status IN ('PENDING', 'PROCESSING') AND d.due_at > {now}
+        ORDER BY d.due_at, d.id LIMIT :limit
+    ) AS o WHERE {ahead}
+) AS future_dated
+""",
     lock_beyond_horizon="""
 SELECT o.id FROM {outbox} AS o
 WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at
@@ -335,6 +354,7 @@ class SqliteDialect:
     isolation_level: str | None = None
     opening: Sql | None = None
     lock_due_from: Sql | None = None
+    find_due: Sql | None = None
     has_concurrent_writers: bool = False
     min_server_version: str = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
     _insert: Sql

@@ -50,6 +50,7 @@ _BATCH_CHARACTERS = 4_000_000
 # For decoding, and again for storing. A batch that outlasted its transaction would never commit.
 _BUDGET_SECONDS = 1.5
 _MIN_RETRY_DELAY = dt.timedelta(seconds=1)
+_CLOCK_TOLERANCE = dt.timedelta(seconds=10)
 
 
 class IRecurringEvent(Protocol):
@@ -88,6 +89,14 @@ class _DueTimer(TimerKey):
     size: int | None
 
 
+class _ClockReading(NamedTuple):
+    database_time: dt.datetime
+    monotonic: float
+
+    def estimate_now(self) -> dt.datetime:
+        return self.database_time + dt.timedelta(seconds=time.monotonic() - self.monotonic)
+
+
 class _Failure(NamedTuple):
     timer: TimerRow
     error: Exception
@@ -114,17 +123,32 @@ class TimerFiring:
     sagas: Collection[str] = ()
     deliveries: SqlAlchemyDeliveryStore | None = None
     holds: TimeoutHolds | None = None
+    _last_reading: _ClockReading | None = attrs.field(default=None, init=False)
 
     def next_due(
         self, connection: sa.Connection, within: dt.timedelta
     ) -> dict[TimerKind, dt.timedelta]:
-        """Return the time until the next timer of each kind, if that is at most ``within``."""
-        now = self.timers.database_time(connection)
+        """Return the time until the next timer of each kind, if that is at most ``within``.
+
+        It needs no transaction, and usually one statement. An estimate of the time limits the
+        search, which would otherwise scan all future timers of other services.
+        """
+        reading = self._last_reading
+        now = reading.estimate_now() if reading else self.timers.database_time(connection)
         column = self.timers.tables.timers.c.fire_at
         kinds = [kind for kind in TimerKind if self._known(kind)[1]]
-        first = [self._due(kind, now + within, column).limit(1).scalar_subquery() for kind in kinds]
-        times = connection.execute(sa.select(*first)).one() if kinds else ()
-        return {kind: utc(at) - now for kind, at in zip(kinds, times, strict=True) if at}
+        times: list[dt.datetime | None] = []
+        for _ in range(2):  # again if the clock has jumped past the estimate
+            until = now + within + _CLOCK_TOLERANCE
+            first = [self._due(kind, until, column).limit(1).scalar_subquery() for kind in kinds]
+            query = sa.select(self.timers.time_column(connection), *first)
+            database_time, *times = connection.execute(query).one()
+            now = self.timers.clock(utc(database_time))
+            if now + within <= until:
+                break
+        self._last_reading = _ClockReading(now, time.monotonic())
+        delays = {kind: utc(at) - now for kind, at in zip(kinds, times, strict=True) if at}
+        return {kind: delay for kind, delay in delays.items() if delay <= within}
 
     def fire(
         self, connection: sa.Connection, kind: TimerKind, unfinished: UnfinishedEvents | None = None

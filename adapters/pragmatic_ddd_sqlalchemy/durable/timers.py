@@ -67,6 +67,7 @@ class TimerRows:
         sql = BatchSql(tables.timers)
         self._location = TableLocation(store.engine, table)
         self._clock = TableSql(table, _CLOCK)
+        self._now = TableSql.portable(table, "{now}")
         names = table.c.keys()
         values = " ".join(column.name for column in table.c if not column.primary_key)
         self._set = sql.insert(" ".join(names), or_replace=values)
@@ -104,6 +105,10 @@ class TimerRows:
         now, schema = self._clock.on(connection).execute(connection).one()
         self._location.check_default_schema(connection, schema)
         return self.clock(utc(now))
+
+    def time_column(self, connection: sa.Connection) -> sa.ColumnElement[dt.datetime | str]:
+        """Return the database time as a column of a query. Pass its value through ``clock``."""
+        return sa.literal_column(self._now.on(connection).text).label("database_time")
 
     def apply(
         self, connection: sa.Connection, changes: Sequence[TimerChange]

@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autoco
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     check_not_aborted,
     check_not_rolled_back,
+    is_abort_check_speculative,
     watch_errors,
 )
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
@@ -240,7 +241,10 @@ class HandlerTransactions(Generic[WorkT]):
         watch.start(Step.COMMIT)  # with some drivers, these checks query the server
         with translated(connection):
             check_not_rolled_back(connection)
-            check_not_aborted(connection)
+            if is_abort_check_speculative(connection) and _has_changes(session):
+                guard.defer_abort_check(connection)
+            else:
+                check_not_aborted(connection)  # no flush is expected to reveal it
         watch.start(Step.HANDLER)  # the flush is part of the handler's work
         guard.is_open = True
         if isinstance(work, SqlAlchemyUnitOfWork):
@@ -248,6 +252,10 @@ class HandlerTransactions(Generic[WorkT]):
         else:
             with translated(connection), conflicts_translated():
                 session.commit()
+
+
+def _has_changes(session: Session) -> bool:
+    return bool(session.new or session.dirty or session.deleted)
 
 
 def _session_of(work: object) -> Session:
@@ -272,6 +280,8 @@ class _Guard:
     watch: TransactionWatch
     is_open: bool = False
     _connection: sa.Connection | None = None
+    _is_abort_check_deferred: bool = False
+    _has_executed_since: bool = False
     _begun: tuple[object, ...] = ()
     _others: list[sa.Connection] = attrs.field(factory=list)
 
@@ -284,6 +294,8 @@ class _Guard:
         connection, self._connection = self._connection, None
         if connection is not None and not connection.closed:
             _remove_listener(connection, "commit", self.check)
+            if self._is_abort_check_deferred:
+                _remove_listener(connection, "after_cursor_execute", self._note_statement)
         for other in self._others:
             _remove_listener(other, "before_cursor_execute", _reject_write)
 
@@ -292,6 +304,11 @@ class _Guard:
         _add_listener(connection, "commit", self.check)
         self._connection = connection
         self._begun = self.session.get_transaction(), connection.get_transaction()
+
+    def defer_abort_check(self, connection: sa.Connection) -> None:
+        """Check for an aborted transaction at the commit, unless a statement succeeds before it."""
+        _add_listener(connection, "after_cursor_execute", self._note_statement)
+        self._is_abort_check_deferred = True
 
     def intact_connection(self) -> sa.Connection:
         """Return that connection, or raise ``UnitOfWorkError`` if its transaction has ended."""
@@ -317,16 +334,27 @@ class _Guard:
 
         Raises:
             UnitOfWorkError: The guard is closed. The transaction has been rolled back.
+            OutboxStoreError: The transaction was aborted, and has been rolled back.
         """
-        if self.is_open:
-            self.watch.start(Step.COMMIT)  # the handler's changes have been flushed
-            return
-        # SQLAlchemy assumes that a failed commit has ended the transaction.
-        with contextlib.suppress(Exception):  # the connection may be lost
-            connection.dialect.do_rollback(connection.connection)
-        raise UnitOfWorkError(
-            "the handler must not commit: its changes are committed when it returns"
-        )
+        try:
+            self._check_commit(connection)
+        except Exception:
+            # SQLAlchemy assumes that a failed commit has ended the transaction.
+            with contextlib.suppress(Exception):  # the connection may be lost
+                connection.dialect.do_rollback(connection.connection)
+            raise
+
+    def _check_commit(self, connection: sa.Connection) -> None:
+        if not self.is_open:
+            raise UnitOfWorkError(
+                "the handler must not commit: its changes are committed when it returns"
+            )
+        self.watch.start(Step.COMMIT)  # the handler's changes have been flushed
+        if self._is_abort_check_deferred and not self._has_executed_since:
+            check_not_aborted(connection)
+
+    def _note_statement(self, *_: object) -> None:
+        self._has_executed_since = True
 
 
 @functools.cache

@@ -41,6 +41,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.outbox import batch_cutoff
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
+from pragmatic_ddd_sqlalchemy.connections.timeouts import terminate_suspended
 from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     IOutboxDialect,
     Locked,
@@ -62,6 +63,7 @@ _LONG_BACKLOG_ROWS = 10_000
 _RESUME_SECONDS = 0.25
 # A lease that began before an outage expires within one lease, and is taken over within another.
 _LEASES_AFTER_OUTAGE = 2
+_TERMINATE_EVERY_SECONDS = 5.0
 
 _id = itemgetter(0)
 _lease_expired = attrgetter("lease_expired")
@@ -84,6 +86,8 @@ class Claimer:
     _rows_in_a_row: int = attrs.field(default=0, init=False)
     _due_from: str | None = attrs.field(default=None, init=False)
     _resume_until: float = attrs.field(default=0.0, init=False)
+    _terminate_at: float = attrs.field(default=0.0, init=False)
+    _expects_rows: bool = attrs.field(default=True, init=False)
 
     def claim_pending(
         self, batch_size: int, lease_seconds: float, confirmed_token: str | None
@@ -94,6 +98,8 @@ class Claimer:
         were attempted before. Rows with ``confirmed_token`` count as SENT, because their results
         are being recorded.
         """
+        if self._is_idle():
+            return []
         confirmed, has_locked = confirmed_token or NO_TOKEN, False
 
         def claim(connection: sa.Connection, due_from: str | None = None) -> list[ClaimedMessage]:
@@ -101,7 +107,10 @@ class Claimer:
             started = time.monotonic()
             locked = self._lock_due(connection, batch_size, confirmed, due_from)
             has_locked = bool(locked.rows)
+            self._expects_rows = len(locked.rows) == batch_size
             taken = self._take(connection, locked, started, lease_seconds, confirmed)
+            if not taken:
+                self._terminate_suspended(connection)
             # A resumed claim also locks rows behind a dead letter, whose tail must stay parked.
             if len(taken) < len(locked.rows) and due_from is None:
                 self._reschedule_stragglers(connection, locked, batch_size)
@@ -129,6 +138,27 @@ class Claimer:
             return self._take(connection, Locked(rows), started, lease_seconds, NO_TOKEN)
 
         return self._run(claim, lease_seconds) if ids else []
+
+    def _is_idle(self) -> bool:
+        """Return whether one statement has shown that a claim would find nothing."""
+        find_due = self.dialect.find_due
+        transactions = self.transactions
+        if self._expects_rows or self._in_doubt or not (find_due and transactions.can_autocommit):
+            return False
+        with self.outages.watching():
+            return transactions.single(
+                lambda connection: find_due.execute(connection).scalar() is None,
+                otherwise=transactions.write,
+            )
+
+    def _terminate_suspended(self, connection: sa.Connection) -> None:
+        """After an empty claim, end the frozen transactions that may have locked due rows."""
+        find_due = self.dialect.find_due  # only PostgreSQL has it, and only PostgreSQL needs this
+        now = time.monotonic()
+        if find_due is not None and now >= self._terminate_at:
+            self._terminate_at = now + _TERMINATE_EVERY_SECONDS
+            if find_due.execute(connection).scalar() is not None:
+                terminate_suspended(connection)
 
     def _run(
         self, claim: Callable[[sa.Connection], list[ClaimedMessage]], lease_seconds: float

@@ -50,7 +50,18 @@ class Maintenance:
 
     def reschedule(self) -> int:
         """Park rows that a dead letter blocks, and correct due times after a clock step."""
-        return self.transactions.write(self._park) + self._correct_clock_step()
+        find = self.statements.find_reschedulable
+        parameters = {"horizon": self.horizon.total_seconds(), "limit": _LOOKAHEAD_ROWS}
+        found = self.transactions.single(
+            lambda connection: find.execute(connection, parameters).one(),
+            otherwise=self.transactions.read,
+        )
+        rescheduled = 0
+        if found.due is not None:
+            rescheduled += self.transactions.write(self._park)
+        if found.beyond_horizon is not None or found.future_dated is not None:
+            rescheduled += self._correct_clock_step()
+        return rescheduled
 
     def purge(self, older_than: dt.timedelta, batch_size: int) -> int:
         """Delete old SENT and SKIPPED rows, and copy them to the archive in the same transaction.

@@ -182,7 +182,7 @@ class Notifier:
             self._is_requested = False
             try:
                 with store_call() as watch, watch:
-                    self.transactions.write(self._notify)
+                    self.transactions.single(self._notify, otherwise=self.transactions.write)
             except Exception as error:  # noqa: BLE001  # the thread's outermost frame
                 self._is_requested = True
                 self._sleep(failures.record(error))

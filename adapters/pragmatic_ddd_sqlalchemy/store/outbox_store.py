@@ -35,6 +35,7 @@ from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
 from pragmatic_ddd_sqlalchemy.connections.outages import outages_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
+from pragmatic_ddd_sqlalchemy.connections.suspension import begin_with_idle_limit
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect, outbox_dialect
 from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import cdc_sql
@@ -161,7 +162,11 @@ class SqlAlchemyOutboxStore:
             self.table, self.horizon, self._dialect, location, self.largest_record_bytes
         )
         self._store_transactions = StoreTransactions(
-            self.engine, self._dialect, self.table, StorePool(self.engine, self.separate_pool)
+            self.engine,
+            self._dialect,
+            self.table,
+            StorePool(self.engine, self.separate_pool),
+            begin_write=begin_with_idle_limit,
         )
         self._claimer = Claimer(self._dialect, self._store_transactions, outages_of(self.engine))
         self._maintenance = Maintenance(
@@ -327,8 +332,9 @@ class SqlAlchemyOutboxStore:
 
     def next_due_in(self) -> dt.timedelta | None:
         statement = self._dialect.statements.next_due
-        seconds = self._store_transactions.read(
-            lambda connection: statement.execute(connection).scalar()
+        seconds = self._store_transactions.single(
+            lambda connection: statement.execute(connection).scalar(),
+            otherwise=self._store_transactions.read,
         )
         if seconds is None:
             return None
@@ -336,7 +342,10 @@ class SqlAlchemyOutboxStore:
 
     def backlog(self) -> Backlog:
         statement = self._dialect.statements.backlog
-        row = self._store_transactions.read(lambda connection: statement.execute(connection).one())
+        row = self._store_transactions.single(
+            lambda connection: statement.execute(connection).one(),
+            otherwise=self._store_transactions.read,
+        )
         lag = self.cdc.lag() if row.has_unconfirmed else CdcLag()
         self._is_released = not lag.unconfirmed
         return Backlog(

@@ -31,6 +31,7 @@ from tests.adapters.durable.service import (
     rows,
 )
 from tests.adapters.durable.workflow import Parcel, fire, idle, make_due, outbox_events, timer_names
+from tests.adapters.sqlalchemy.statements import statements_of
 
 
 def add(app, *names, number=1, **when):
@@ -244,3 +245,17 @@ def test_a_changed_time_zone_moves_the_timer_of_a_recurring_event(new_engine):
         with app:
             (timer,) = app.timers.search().entries
         assert timer.due_at.hour == hour_in_utc
+
+
+@on_every_database
+def test_a_poll_takes_one_statement_and_follows_a_clock_step(app):
+    add(app, "in an hour")
+    firing = app._subscriptions.durable.firing(["relay"], None)
+    with statements_of(app.engine) as statements, app.engine.connect() as connection:
+        firing.next_due(connection, MILLISECOND)
+        statements.clear()
+        assert not firing.next_due(connection, MILLISECOND)
+        assert len(statements) == 1
+
+        firing.timers.clock = lambda now: now + 2 * HOUR
+        assert firing.next_due(connection, MILLISECOND)

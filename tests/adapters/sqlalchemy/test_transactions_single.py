@@ -177,3 +177,31 @@ def test_a_read_only_engine_writes_nothing(new_store, results):
 
     with pytest.raises(OutboxStoreError, match="read-only"):
         store.mark_sent(results)
+
+
+@pytest.mark.usefixtures("results")  # a row that is not due
+def test_an_idle_poll_takes_three_statements_and_no_transaction(new_store):
+    store = new_store()
+    store.claim_pending(batch_size=1, lease=A_MINUTE)
+    autocommitted = []
+
+    @sa.event.listens_for(store.engine, "before_cursor_execute")
+    def record(connection, *_):
+        autocommitted.append(connection.connection.driver_connection.autocommit)
+
+    store.claim_pending(batch_size=1, lease=A_MINUTE)
+    store.tidy()
+    store.next_due_in()
+
+    assert autocommitted == [True] * 3
+
+
+def test_an_idle_claim_replaces_a_connection_to_a_demoted_server(new_store):
+    store = new_store()
+    store.claim_pending(batch_size=1, lease=A_MINUTE)
+    with store.engine.begin() as connection:
+        connection.exec_driver_sql("SET default_transaction_read_only = on")
+
+    assert store.claim_pending(batch_size=1, lease=A_MINUTE) == []
+
+    assert setting_in_single(store, "transaction_read_only") == "off"

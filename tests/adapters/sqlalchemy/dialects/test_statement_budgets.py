@@ -51,19 +51,20 @@ _WITH_RETURNING = Budget(
     recorded_event=1,
     eager_result=1,
     purge_batch=2,
-    chores=4,
+    chores=2,
 )
 _BUDGETS = {
-    "postgresql": _WITH_RETURNING,
+    # On a server, each transaction of a relay or an eager publisher also sets its idle limit.
+    "postgresql": _WITH_RETURNING._replace(clean_round=4, troubled_round=9),
     # Locking and updating take two statements, and a bulk INSERT returns no rows.
     "mariadb": Budget(
-        clean_round=4,
-        troubled_round=9,
+        clean_round=6,
+        troubled_round=14,
         events_of_a_commit=3,
         recorded_event=3,
-        eager_result=1,
+        eager_result=2,
         purge_batch=2,
-        chores=4,
+        chores=2,
     ),
     "sqlite": _WITH_RETURNING,
 }

@@ -42,10 +42,11 @@ def mariadb() -> Iterator[OutboxDatabase]:
 
 
 def _check_counts(database: OutboxDatabase, *, insert: int, claim: int, begin: int) -> None:
-    store = database.store()
-    store.backlog()  # a new connection checks its character set
+    database.store().backlog()  # a new connection checks its character set
     texts: dict[str, set[tuple[str, ...]]] = {}
     for size in (1, 7, 200):
+        store = database.store()  # an idle store would first check whether any row is due
+        store.check_may_send()
         with statements_of(database.engine) as seen:
             stored = store.store(
                 [a_message(of=f"{size}-{number}") for number in range(size)],
