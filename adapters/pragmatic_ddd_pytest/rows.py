@@ -184,6 +184,7 @@ class Transactions:
 
     rows: RecordedRows
     table: sa.Table
+    has_writing_ctes: bool = False  # such statements would read the database's clock
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:
         engine = self.rows.outbox_store.engine

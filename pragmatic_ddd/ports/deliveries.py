@@ -14,12 +14,15 @@ import enum
 import time
 from abc import abstractmethod
 from collections.abc import Collection, Mapping, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 import attrs
 
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+
+# A claim for one subscriber ends with the delivery that brings its payloads to this size.
+MAX_CLAIM_BYTES: Final = 8 * 1024 * 1024
 
 
 class DeliveryStatus(enum.StrEnum):
@@ -128,6 +131,7 @@ class ClaimedQueue:
         finished: How many of them are recorded as DONE.
         unmarked: How many more were handled, but could not be recorded.
         result: The failure of the next one.
+        is_drained: Whether its release has found no further delivery in the queue.
     """
 
     key: str
@@ -139,6 +143,7 @@ class ClaimedQueue:
     finished: int = 0
     unmarked: int = 0
     result: DeliveryResult | None = None
+    is_drained: bool = False
 
     @property
     def may_continue(self) -> bool:
@@ -182,6 +187,21 @@ class Claim:
 
 
 @attrs.frozen(kw_only=True)
+class Stored:
+    """The result of storing events.
+
+    Attributes:
+        subscribers: The subscribers of each event name that has any.
+        queues: The new queues that the caller has claimed.
+        supplied: The subscribers whose new deliveries are all in those queues.
+    """
+
+    subscribers: Mapping[str, Collection[str]]
+    queues: Sequence[ClaimedQueue] = ()
+    supplied: Collection[str] = ()
+
+
+@attrs.frozen(kw_only=True)
 class SubscriberBacklog:
     """The unfinished deliveries of one durable subscriber.
 
@@ -207,8 +227,8 @@ class SubscriberBacklog:
 class IDeliveryStore(Protocol):
     """The deliveries of one consumer group. Thread-safe.
 
-    Each method is one transaction. It raises ``OutboxStoreError`` if the database fails, and can
-    then be repeated.
+    Each method changes a queue atomically. It raises ``OutboxStoreError`` if the database fails,
+    and can then be repeated.
     """
 
     @abstractmethod
@@ -241,6 +261,17 @@ class IDeliveryStore(Protocol):
         Raises:
             EventDeserializationError: An event can never be stored. None was stored.
         """
+
+    def store_and_claim(
+        self,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],  # noqa: ARG002  # for implementations
+    ) -> Stored:
+        """Like ``store``, and claim the queues that this creates, if they can start at once.
+
+        By default, it claims nothing.
+        """
+        return Stored(subscribers=self.store(events))
 
     @abstractmethod
     def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:

@@ -1,7 +1,7 @@
 """The durable subscribers of one process, from one start until its shutdown."""
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IStoresMessages
@@ -10,6 +10,7 @@ from pragmatic_ddd.application.durable.monitor import DeliveryMonitor
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.ports import IEventManager
+from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd_app.durable.handlers import DurableHandlers
 from pragmatic_ddd_app.durable.setup import DurableSetup
 from pragmatic_ddd_app.messaging import ConsumerConfig
@@ -52,7 +53,7 @@ class DurableRuntime:
             outbox=None if messaging.has_broker else wiring.store.table,
         )
         self._registrations = setup.registrations(subscriptions.declared)
-        self.manager = _storing_manager(wiring, Intake(self.store, self._wake))
+        self.manager = _storing_manager(wiring, Intake(self.store, self._submit))
         self._handlers = DurableHandlers(
             context=subscriptions.context,
             engine=wiring.engine,
@@ -95,8 +96,8 @@ class DurableRuntime:
         self.scheduler.shutdown()
         self.monitor.shutdown()
 
-    def _wake(self, subscribers: Collection[str]) -> None:
-        self.scheduler.wake(subscribers)
+    def _submit(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
+        return self.scheduler.submit(events)
 
 
 def _storing_manager(wiring: Wiring, intake: Intake) -> IEventManager:

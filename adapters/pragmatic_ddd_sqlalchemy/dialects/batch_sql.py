@@ -82,15 +82,29 @@ class BatchSql:
     table: sa.Table
 
     def select(
-        self, row_type: type[RowT], *, by: str, index: str = "", skip_locked: bool = False
+        self,
+        row_type: type[RowT],
+        *,
+        by: str,
+        index: str = "",
+        skip_locked: bool = False,
+        computed: Mapping[str, Mapping[str, str]] | None = None,
     ) -> BatchQuery[RowT]:
         """Select the columns of a ``TypedDict`` by the primary key or an index.
 
-        With ``skip_locked``, lock the rows.
+        With ``skip_locked``, lock the rows. For a key that is not a column, ``computed`` has the
+        expression for each kind of database.
         """
-        listed = ", ".join(f"t.{name}" for name in column_names(row_type))
+        expressions = computed or {}
+
+        def listed(kind: str) -> str:
+            return ", ".join(
+                f"{expressions[name][kind]} AS {name}" if name in expressions else f"t.{name}"
+                for name in column_names(row_type)
+            )
+
         texts = {
-            kind: f"SELECT {listed} FROM {self._join(kind, by, by, index)} "
+            kind: f"SELECT {listed(kind)} FROM {self._join(kind, by, by, index)} "
             + (_skip_locked(kind) if skip_locked else "")
             for kind in _KINDS
         }

@@ -5,7 +5,7 @@ doubles SQLAlchemy's overhead, and these statements do not need it. Engine event
 still apply. This module applies ``schema_translate_map`` itself.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -31,8 +31,8 @@ class _Compiled:
     """A statement compiled for one driver.
 
     Attributes:
-        template: The SQL with the driver's placeholders and ``{table}``.
-        text: The template with the table's untranslated name.
+        template: The SQL with the driver's placeholders and those of the tables.
+        text: The template with the tables' untranslated names.
         names: The parameter names in positional order, or ``None`` for named placeholders.
     """
 
@@ -41,13 +41,12 @@ class _Compiled:
     names: Sequence[str] | None
 
     @classmethod
-    def of(cls, text: str, table: sa.Table | None, dialect: sa.Dialect) -> "_Compiled":
+    def of(cls, text: str, tables: Mapping[str, sa.Table], dialect: sa.Dialect) -> "_Compiled":
         compiled = sa.text(text).compile(dialect=dialect)
         positions: Sequence[str] | None = getattr(compiled, "positiontup", None)
         template = str(compiled)
-        if table is None:
-            return cls(template, template, positions)
-        return cls(template, _with_table(template, table, table.schema, dialect), positions)
+        untranslated = _with_tables(template, tables, dialect, lambda table: table.schema)
+        return cls(template, untranslated, positions)
 
     def bind(self, parameters: Mapping[str, object]) -> Any:  # noqa: ANN401  # depends on the driver
         if self.names is None:
@@ -62,10 +61,12 @@ class Sql:
     Attributes:
         text: The SQL, with parameters such as ``:batch``.
         table: The table that replaces ``{table}``.
+        other_tables: Further tables, by their placeholder.
     """
 
     text: str
     table: sa.Table | None = None
+    other_tables: Mapping[str, sa.Table] = attrs.field(factory=dict)
     _compiled: "WeakKeyDictionary[sa.Dialect, _Compiled]" = attrs.field(
         factory=WeakKeyDictionary, init=False, repr=False
     )
@@ -90,20 +91,36 @@ class Sql:
         """Return the SQL for a dialect's driver, without schema translation."""
         return self._for(dialect).text
 
+    @property
+    def _tables(self) -> Mapping[str, sa.Table]:
+        return self.other_tables if self.table is None else {TABLE: self.table, **self.other_tables}
+
     def _translated(self, compiled: _Compiled, connection: sa.Connection) -> str:
-        table = self.table
-        if table is None or (schema := schema_of(table, connection)) == table.schema:
+        if not connection.get_execution_options().get("schema_translate_map"):
             return compiled.text
-        return _with_table(compiled.template, table, schema, connection.dialect)
+        return _with_tables(
+            compiled.template,
+            self._tables,
+            connection.dialect,
+            lambda table: schema_of(table, connection),
+        )
 
     def _for(self, dialect: sa.Dialect) -> _Compiled:
         compiled = self._compiled.get(dialect)
         if compiled is None:
-            compiled = self._compiled[dialect] = _Compiled.of(self.text, self.table, dialect)
+            compiled = self._compiled[dialect] = _Compiled.of(self.text, self._tables, dialect)
         return compiled
 
 
-def _with_table(template: str, table: sa.Table, schema: str | None, dialect: sa.Dialect) -> str:
+def _with_tables(
+    text: str,
+    tables: Mapping[str, sa.Table],
+    dialect: sa.Dialect,
+    schema_for: Callable[[sa.Table], str | None],
+) -> str:
     preparer = dialect.identifier_preparer
-    prefix = f"{preparer.quote_schema(schema)}." if schema else ""
-    return template.replace(TABLE, prefix + preparer.quote(table.name))
+    for placeholder, table in tables.items():
+        schema = schema_for(table)
+        prefix = f"{preparer.quote_schema(schema)}." if schema else ""
+        text = text.replace(placeholder, prefix + preparer.quote(table.name))
+    return text

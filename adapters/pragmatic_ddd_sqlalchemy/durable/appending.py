@@ -15,98 +15,113 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
-from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration
+from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus, Registration, Stored
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names, time_text
-from pragmatic_ddd_sqlalchemy.durable.deduplication import Deduplicator
+from pragmatic_ddd_sqlalchemy.durable.deduplication import Deduplicator, KnownEvents
 from pragmatic_ddd_sqlalchemy.durable.late_copies import LateCopies
-from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryMessage, QueueKey
+from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue, NewRows
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    DeliveryMessage,
+    DeliveryReference,
+    QueueKey,
+    QueueRow,
+    claimed_positions,
+)
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
+from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.rows import row_of
 
 _logger = logging.getLogger(__name__)
-
-# Below the length at which a batch is split, which would encode it again.
-_CHUNK_CHARACTERS = 200_000
-_ROW_CHARACTERS = 700
-
-
-class _QueueTail(QueueKey):
-    tail: int
-
-
-class _NewQueue(QueueKey):
-    consumer_group: str
-    subscriber: str
-    event_type: str
-    due_at: str
-    head: int
-    tail: int
-    claimed: int
-
-
-class _NewDelivery(DeliveryMessage):
-    consumer_group: str
-    subscriber: str
-    topic: str
-    queue_key: str
-    seq: int
-    status: str
-    attempts: int
-    failures: int
-    takeovers: int
-    is_started: int
-    created_at: str
-    due_at: str
-    status_at: str
 
 
 class Appender:
     """Inserts deliveries in the caller's transaction."""
 
     def __init__(
-        self, tables: DurableTables, deduplicator: Deduplicator, outbox: sa.Table | None
+        self,
+        tables: DurableTables,
+        deduplicator: Deduplicator,
+        outbox: sa.Table | None,
+        lease: dt.timedelta,
     ) -> None:
+        self.deduplicator = deduplicator
         self._outbox = outbox
+        self._lease = lease
         self._table = tables.deliveries
         queues = BatchSql(tables.queues)
         deliveries = BatchSql(tables.deliveries)
-        self._deduplicator = deduplicator
-        self._reserve = queues.insert(" ".join(column_names(_NewQueue)), or_add_to="tail")
-        self._tails = queues.select(_QueueTail, by="queue_key")
-        self._insert = deliveries.insert(" ".join(column_names(_NewDelivery)))
+        self._reserve = queues.insert(" ".join(column_names(NewQueue)), or_add_to="tail")
+        self._reserved = queues.select(QueueRow, by="queue_key")
+        self._insert = deliveries.insert(" ".join(column_names(NewDelivery)))
+        self._inserted = deliveries.select(DeliveryReference, by="queue_key seq", index=QUEUE_INDEX)
 
     def append(
-        self, connection: sa.Connection, group: Group, events: Sequence[ReceivedEvent]
-    ) -> dict[str, list[str]]:
-        """See ``IDeliveryStore.store``. A concurrent duplicate raises ``IntegrityError``."""
+        self,
+        connection: sa.Connection,
+        group: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+    ) -> Stored:
+        """See ``IDeliveryStore.store_and_claim``.
+
+        Raises:
+            IntegrityError: Another transaction has just stored one of the events.
+        """
+        rows = self.new_rows(connection, group, events, requests, assume_new=False)
+        self._reserve.execute(connection, list(rows.queues.values()))
+        queues = self._reserved.fetch(connection, [QueueKey(queue_key=key) for key in rows.queues])
+        tails = {queue["queue_key"]: queue["tail"] for queue in queues}
+        for delivery in rows.deliveries:
+            delivery["seq"] += tails[delivery["queue_key"]]
+        for chunk in rows.chunks():
+            self._insert.execute(connection, chunk)
+        claimed = [queue for queue in queues if queue["claim_token"] == rows.claim_token]
+        positions = [position for queue in claimed for position in claimed_positions(queue)]
+        return rows.result(self._inserted.fetch(connection, positions))
+
+    def new_rows(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+        *,
+        assume_new: bool,
+    ) -> NewRows:
+        """Return the rows to write.
+
+        With ``assume_new``, it reads nothing. The caller must then verify that the events have
+        distinct ids, and that none was stored or sent before.
+        """
         names = {event.message.event_type for event in events}
         registered = {name: found for name in names if (found := group.registrations(name))}
         wanted = [event for event in events if event.message.event_type in registered]
-        rows = list(self._new_rows(connection, group, wanted, registered))
-        self._number(connection, rows)
-        for chunk in _chunks(rows):
-            self._insert.execute(connection, chunk)
-        return {
-            name: [registration.subscriber for registration in registrations]
-            for name, registrations in registered.items()
-        }
+        deliveries = self._deliveries(connection, group, wanted, registered, assume_new=assume_new)
+        rows = NewRows(list(deliveries), registered)
+        for request in requests:
+            if group.is_active(request.subscriber):
+                rows.claim(request, time_text(connection, group.now + self._lease))
+        return rows
 
-    def _new_rows(
+    def _deliveries(
         self,
         connection: sa.Connection,
         group: Group,
         events: Sequence[ReceivedEvent],
         registered: Mapping[str, Sequence[Registration]],
-    ) -> Iterator[_NewDelivery]:
+        *,
+        assume_new: bool,
+    ) -> Iterator[NewDelivery]:
         messages = [event.message for event in events]
         columns = [_columns_of(connection, message) for message in messages]
-        known = self._deduplicator.read(connection, group.name, messages)
+        known = KnownEvents(self.deduplicator, connection, group.name)
         late_copies = LateCopies(connection, self._table, self._outbox)
-        late_copies.find_resent(messages)
+        if not assume_new:
+            known.load(messages)
+            late_copies.find_resent(messages)
         now = time_text(connection, group.now)
         for index, (event, values) in enumerate(zip(events, columns, strict=True)):
             addressee = event.addressee
@@ -135,7 +150,7 @@ class Appender:
                     "subscriber": subscriber,
                     "topic": event.topic,
                     "queue_key": key,
-                    "seq": 0,  # set once its queue is locked
+                    "seq": 0,
                     "status": DeliveryStatus.PENDING.value,
                     "attempts": 0,
                     "failures": 0,
@@ -145,33 +160,6 @@ class Appender:
                     "due_at": time_text(connection, due_at),
                     "status_at": now,
                 }
-
-    def _number(self, connection: sa.Connection, rows: Sequence[_NewDelivery]) -> None:
-        """Lock the queues, and set each row's ``seq``."""
-        queues: dict[str, _NewQueue] = {}
-        for row in rows:
-            if row["queue_key"] not in queues:
-                queues[row["queue_key"]] = _empty_queue(row)
-            queues[row["queue_key"]]["tail"] += 1
-        self._reserve.execute(connection, [queues[key] for key in sorted(queues)])
-        found = self._tails.fetch(connection, [QueueKey(queue_key=key) for key in queues])
-        tails = {queue["queue_key"]: queue["tail"] for queue in found}
-        for row in reversed(rows):
-            tails[row["queue_key"]] -= 1
-            row["seq"] = tails[row["queue_key"]]
-
-
-def _empty_queue(first: _NewDelivery) -> _NewQueue:
-    return _NewQueue(
-        queue_key=first["queue_key"],
-        consumer_group=first["consumer_group"],
-        subscriber=first["subscriber"],
-        event_type=first["event_type"],
-        due_at=first["due_at"],
-        head=0,
-        tail=0,
-        claimed=0,
-    )
 
 
 def _columns_of(connection: sa.Connection, message: OutboxMessage) -> DeliveryMessage:
@@ -202,16 +190,3 @@ def _addressed(registered: Sequence[Registration], addressee: Addressee) -> Sequ
 def _queue_key(group: str, registration: Registration, message: OutboxMessage) -> str:
     scope = message.aggregate if registration.is_ordered else (message.message_id,)
     return hashed_key(group, registration.subscriber, *scope)
-
-
-def _chunks(rows: Sequence[_NewDelivery]) -> Iterator[Sequence[_NewDelivery]]:
-    start = 0
-    size = 0
-    for index, row in enumerate(rows):
-        length = len(row["payload"] or "") + len(row["headers"] or "") + _ROW_CHARACTERS
-        if size and size + length > _CHUNK_CHARACTERS:
-            yield rows[start:index]
-            start = index
-            size = 0
-        size += length
-    yield rows[start:]

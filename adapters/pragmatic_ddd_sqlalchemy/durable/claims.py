@@ -19,6 +19,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import (
+    MAX_CLAIM_BYTES,
     Claim,
     ClaimedDelivery,
     ClaimedQueue,
@@ -35,8 +36,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     QueuePosition,
     QueueRow,
     StoredTime,
+    claimed_delivery,
     claimed_positions,
-    delivered_message,
 )
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import DUE_INDEX, QUEUE_INDEX, DurableTables
@@ -44,7 +45,7 @@ from pragmatic_ddd_sqlalchemy.rows import utc
 
 _logger = logging.getLogger(__name__)
 
-_QUEUES_PER_WORKER = 4
+QUEUES_PER_WORKER = 4
 _LOCKED_WAIT = dt.timedelta(milliseconds=50)
 # A dependency wakes its dependents. They also check by themselves, in case it crashed in between.
 _MIN_DEPENDENCY_WAIT = dt.timedelta(seconds=1)
@@ -59,6 +60,17 @@ _NEXT_DUE = f"SELECT due_at {_OF_SUBSCRIBER} AND due_at IS NOT NULL ORDER BY due
 _ANY_RUNNING = f"SELECT 1 {_OF_SUBSCRIBER} AND due_at > :until AND claimed > 0 LIMIT 1"
 _ANY_WORK = f"""SELECT 1 {_OF_SUBSCRIBER}
 AND due_at IS NOT NULL AND (claimed > 0 OR due_at <= :until) LIMIT 1"""
+_EARLIEST_DUE = """(SELECT due_at FROM {indexed} WHERE consumer_group = :group
+AND subscriber = :{name} AND due_at IS NOT NULL ORDER BY due_at LIMIT 1) AS {name}"""
+_PAYLOAD_BYTES = {
+    "postgresql": "octet_length(t.payload)",
+    "mysql": "octet_length(t.payload)",
+    "sqlite": "length(CAST(t.payload AS BLOB))",
+}
+
+
+class _DeliverySize(QueuePosition):
+    payload_bytes: int | None
 
 
 class _ExpiredDelivery(DeliveryReference):
@@ -92,13 +104,53 @@ class Claimer:
         self._queries: dict[tuple[str, int], TableSql] = {}
         self._take = self._sql.update("claimed claim_token due_at")
         self._read = deliveries.select(ClaimRow, by="queue_key seq", index=QUEUE_INDEX)
+        self._sizes = deliveries.select(
+            _DeliverySize,
+            by="queue_key seq",
+            index=QUEUE_INDEX,
+            computed={"payload_bytes": _PAYLOAD_BYTES},
+        )
         self._find = deliveries.select(DeliveryReference, by="queue_key seq", index=QUEUE_INDEX)
         self._lock = deliveries.select(_ExpiredDelivery, by="id", skip_locked=True)
         self._heads = deliveries.select(_DependentDelivery, by="queue_key seq", index=QUEUE_INDEX)
         self._take_over = deliveries.update("takeovers is_started")
 
-    def claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
-        """Claim for one subscriber; see ``IDeliveryStore.claim``."""
+    def claim(
+        self, connection: sa.Connection, group: Group, requests: Sequence[ClaimRequest]
+    ) -> dict[str, Claim]:
+        """Return the claim of each subscriber; see ``IDeliveryStore.claim``."""
+        claims = self._idle_subscribers(connection, group, requests) if len(requests) > 1 else {}
+        for request in requests:
+            if request.subscriber not in claims:
+                claims[request.subscriber] = self._claim_unless_paused(connection, group, request)
+        return claims
+
+    def has_work(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
+        """Return whether a subscriber has a claimed queue, or could claim one."""
+        text = _ANY_WORK if group.is_active(request.subscriber) else _ANY_RUNNING
+        return self._query(connection, text, group, request).first() is not None
+
+    def _idle_subscribers(
+        self, connection: sa.Connection, group: Group, requests: Sequence[ClaimRequest]
+    ) -> dict[str, Claim]:
+        """Find the active subscribers without a due queue, in one statement."""
+        names = {f"name_{index}": request.subscriber for index, request in enumerate(requests)}
+        key = _EARLIEST_DUE, len(names)
+        if key not in self._queries:
+            # Not a correlated subquery, for which MySQL would sort all queues of a subscriber.
+            columns = ", ".join(_EARLIEST_DUE.replace("{name}", name) for name in names)
+            self._queries[key] = self._sql.query(f"SELECT {columns}", DUE_INDEX)
+        query = self._queries[key].on(connection)
+        due_times = query.execute(connection, {"group": group.name, **names}).one()
+        return {
+            subscriber: Claim(next_in=None if due_at is None else utc(due_at) - group.now)
+            for subscriber, due_at in zip(names.values(), due_times, strict=True)
+            if group.is_active(subscriber) and (due_at is None or utc(due_at) > group.now)
+        }
+
+    def _claim_unless_paused(
+        self, connection: sa.Connection, group: Group, request: ClaimRequest
+    ) -> Claim:
         if group.is_paused(request.subscriber):
             return Claim(is_paused=True)
         if (probe_at := group.probe_at(request.subscriber)) is None:
@@ -115,12 +167,6 @@ class Claimer:
                 return Claim(is_paused=True)
         return attrs.evolve(claim, is_paused=True)
 
-    def has_work(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
-        """Return whether a subscriber has a claimed queue, or could claim one."""
-        is_paused = group.is_paused(request.subscriber) or group.probe_at(request.subscriber)
-        text = _ANY_RUNNING if is_paused else _ANY_WORK
-        return self._query(connection, text, group, request).first() is not None
-
     def _claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
         due = as_rows(QueueRow, self._query(connection, _LOCK_DUE, group, request))
         expired = [queue for queue in due if queue["claim_token"]]
@@ -134,15 +180,37 @@ class Claimer:
         abandoned = [queue for queue in expired if queue["queue_key"] not in own]
         self._recover(connection, group, abandoned)
         shares = _shares([queue for queue in due if not queue["claim_token"]], request)
+        shares = self._within_byte_limit(connection, shares)
         claimed = self._take_queues(connection, group, request, shares)
-        if len(due) == request.limit or len(shares) < len(due):
+        if len(shares) < len(due):
             return Claim(queues=claimed, next_in=dt.timedelta())
         next_due = self._query(connection, _NEXT_DUE, group, request).scalar()
         if next_due is None:
             return Claim(queues=claimed)
         next_in = utc(next_due) - group.now
-        is_locked_elsewhere = next_in <= dt.timedelta()
-        return Claim(queues=claimed, next_in=_LOCKED_WAIT if is_locked_elsewhere else next_in)
+        if next_in <= dt.timedelta():  # beyond the limit, or locked by another transaction
+            next_in = dt.timedelta() if len(due) == request.limit else _LOCKED_WAIT
+        return Claim(queues=claimed, next_in=next_in)
+
+    def _within_byte_limit(
+        self, connection: sa.Connection, shares: list[QueueRow]
+    ) -> list[QueueRow]:
+        """Shorten the shares before their payloads are loaded."""
+        positions = _positions(shares)
+        if len(positions) <= 1:
+            return shares
+        sizes = {
+            (row["queue_key"], row["seq"]): row["payload_bytes"]
+            for row in self._sizes.fetch(connection, positions)
+        }
+        total_bytes = 0
+        for index, share in enumerate(shares):
+            for offset in range(share["claimed"]):
+                total_bytes += sizes.get((share["queue_key"], share["head"] + offset)) or 0
+                if total_bytes >= MAX_CLAIM_BYTES:
+                    share["claimed"] = offset + 1
+                    return shares[: index + 1]
+        return shares
 
     def _take_queues(
         self,
@@ -240,7 +308,7 @@ class Claimer:
             ):
                 break
             try:
-                found.append(_delivery_of(row))
+                found.append(claimed_delivery(row))
             except (TypeError, ValueError) as error:  # edited by hand or by another program
                 if not found:
                     _logger.exception("delivery %s is unreadable, and is dead-lettered", row["id"])
@@ -307,7 +375,7 @@ class Claimer:
 
 def _shares(queues: Sequence[QueueRow], request: ClaimRequest) -> list[QueueRow]:
     """Divide the limit among enough queues to keep all workers busy, and set their ``claimed``."""
-    breadth = min(len(queues), request.concurrency * _QUEUES_PER_WORKER)
+    breadth = min(len(queues), request.concurrency * QUEUES_PER_WORKER)
     depth = math.ceil(request.limit / max(breadth, 1))
     left = request.limit
     shares = []
@@ -328,16 +396,3 @@ def _next_dependency_check(head: _DependentDelivery, now: dt.datetime) -> dt.dat
 
 def _positions(queues: Sequence[QueueRow]) -> list[QueuePosition]:
     return [position for queue in queues for position in claimed_positions(queue)]
-
-
-def _delivery_of(row: ClaimRow) -> ClaimedDelivery:
-    return ClaimedDelivery(
-        id=row["id"],
-        queue_key=row["queue_key"],
-        message=delivered_message(row),
-        topic=row["topic"],
-        attempts=row["attempts"],
-        failures=row["failures"],
-        takeovers=row["takeovers"],
-        has_crashed=bool(row["is_started"]),
-    )

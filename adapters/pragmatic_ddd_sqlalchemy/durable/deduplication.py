@@ -79,13 +79,21 @@ class Deduplicator:
             _StoredEvent, by="message_id", index=MESSAGE_INDEX
         )
 
-    def read(
-        self, connection: sa.Connection, group: str, messages: Sequence[OutboxMessage]
-    ) -> "KnownEvents":
-        """Return what is stored under the ids of a batch."""
-        known = KnownEvents(self, connection, group)
-        known.load(messages)
-        return known
+    def possible_ids(self, messages: Sequence[OutboxMessage]) -> set[str]:
+        """Return the message ids under which these events may be stored."""
+        message_ids = {message.message_id for message in messages}
+        # Always, because the event that had the id first may have been purged.
+        for message in messages:
+            message_ids.update(self.derived_ids(message))
+        return message_ids
+
+    def derived_ids(self, message: OutboxMessage) -> list[str]:
+        """Return the id that an event gets under each of its names, if its own is taken."""
+        return [_derived_id(message, name) for name in self.names_of(message)]
+
+    def names_of(self, message: OutboxMessage) -> Collection[str]:
+        """Return an event's name and aliases."""
+        return self.event_names.get(message.event_type, (message.event_type,))
 
 
 @attrs.define(eq=False)
@@ -102,10 +110,7 @@ class KnownEvents:
 
     def load(self, messages: Sequence[OutboxMessage]) -> None:
         """Read the group's deliveries that may hold these events."""
-        message_ids = {message.message_id for message in messages}
-        # Always, because the event that had the id first may have been purged.
-        for message in messages:
-            message_ids.update(self._derived_ids(message))
+        message_ids = self._deduplicator.possible_ids(messages)
         keys = [{"message_id": message_id} for message_id in message_ids]
         for row in self._deduplicator.stored.fetch(self._connection, keys):
             if row["consumer_group"] == self._group:
@@ -120,7 +125,7 @@ class KnownEvents:
         matches = {name: self._compare(event, row) for name, row in stored.items()}
         served = {name for name, match in matches.items() if match is not _Match.DIFFERENT}
         colliding = _with_dependencies(matches.keys() - served, registrations)
-        for derived_id in self._derived_ids(message):
+        for derived_id in self._deduplicator.derived_ids(message):
             served.update(self._events[derived_id])
         is_repeated = bool(served)
         for registration in registrations:
@@ -138,7 +143,7 @@ class KnownEvents:
     def _compare(self, event: ReceivedEvent, stored: _StoredEvent) -> _Match:
         message = event.message
         names = self._deduplicator.event_names
-        is_same_type = stored["event_type"] in self._names_of(message)
+        is_same_type = stored["event_type"] in self._deduplicator.names_of(message)
         if not is_same_type and message.event_type in names and stored["event_type"] in names:
             return _Match.DIFFERENT
         # A copy that is published without an outbox has no aggregate type, and may name only one
@@ -149,12 +154,6 @@ class KnownEvents:
         is_renamed = is_comparable and message.aggregate_type != stored["aggregate_type"]
         # A name that this process does not know may be an alias in another release.
         return _Match.SAME if is_same_type and not is_renamed else _Match.UNCERTAIN
-
-    def _derived_ids(self, message: OutboxMessage) -> list[str]:
-        return [_derived_id(message, name) for name in self._names_of(message)]
-
-    def _names_of(self, message: OutboxMessage) -> Collection[str]:
-        return self._deduplicator.event_names.get(message.event_type, (message.event_type,))
 
     def _add(self, message: OutboxMessage, subscriber: str) -> None:
         self._events[message.message_id][subscriber] = {

@@ -129,7 +129,7 @@ class QueueRows:
         connection: sa.Connection,
         queues: Collection[QueueRow],
         finished: Mapping[str, int] | None = None,
-    ) -> None:
+    ) -> set[str]:
         """Make locked queues unclaimed and due with their first delivery. Delete empty ones.
 
         Args:
@@ -137,6 +137,9 @@ class QueueRows:
             queues: The queues.
             finished: By queue key, how many deliveries the owner has marked as DONE. This is
                 checked, because a failover may have lost those commits.
+
+        Returns:
+            The keys of the deleted queues.
         """
         heads = self._find_heads(connection, queues, finished or {})
         changes = [
@@ -153,8 +156,9 @@ class QueueRows:
             for key, head in heads.items()
         ]
         self._reschedule.execute(connection, changes)
-        keys = (queue["queue_key"] for queue in queues)
-        self._delete.execute(connection, _keyed(key for key in keys if key not in heads))
+        empty = {queue["queue_key"] for queue in queues} - heads.keys()
+        self._delete.execute(connection, _keyed(empty))
+        return empty
 
     def postpone(self, connection: sa.Connection, due: dict[str, dt.datetime]) -> None:
         """Set the due time of locked queues, by key."""
@@ -232,7 +236,9 @@ class QueueRows:
             if claim.result is not None and claim.result.is_gap:
                 self._fill_gap(connection, group.now, claim, locked[claim.key])
             changed.add(claim.key)
-        self.reschedule(connection, [locked[key] for key in changed], finished)
+        deleted = self.reschedule(connection, [locked[key] for key in changed], finished)
+        for claim in claims:
+            claim.is_drained = claim.key in deleted
         return [
             claim for claim in claims if not busy.isdisjoint([claim.key, *waiting.get(claim, ())])
         ]

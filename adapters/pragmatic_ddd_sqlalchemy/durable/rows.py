@@ -3,6 +3,7 @@
 import datetime as dt
 from typing import TypeAlias, TypedDict
 
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.rows import message_of
 
@@ -176,6 +177,20 @@ def delivered_message(row: DeliveryMessage) -> OutboxMessage:
             row["payload"],
             row["headers"],
         )
+    )
+
+
+def claimed_delivery(row: ClaimRow) -> ClaimedDelivery:
+    """Return a delivery, or raise as ``delivered_message`` does."""
+    return ClaimedDelivery(
+        id=row["id"],
+        queue_key=row["queue_key"],
+        message=delivered_message(row),
+        topic=row["topic"],
+        attempts=row["attempts"],
+        failures=row["failures"],
+        takeovers=row["takeovers"],
+        has_crashed=bool(row["is_started"]),
     )
 
 

@@ -20,6 +20,7 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryResult,
     DeliveryStatus,
     Registration,
+    Stored,
     SubscriberBacklog,
 )
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
@@ -30,6 +31,7 @@ from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.deduplication import Deduplicator
 from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
+from pragmatic_ddd_sqlalchemy.durable.single_statements import Polled, SingleStatements
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows, key_of
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
@@ -45,6 +47,7 @@ _logger = logging.getLogger(__name__)
 _BACKOFF_SECONDS = 2.0  # the longest time between two calls during an outage
 _MAX_DUPLICATE_RETRIES = 10
 _MAX_LOCK_ATTEMPTS = 5
+_CLAIM_AGAIN = Claim(next_in=dt.timedelta())
 _PENDING = (DeliveryStatus.PENDING.value, DeliveryStatus.RETRYING.value)
 
 
@@ -81,7 +84,12 @@ class SqlAlchemyDeliveryStore:
         self._subscriptions = SubscriptionRows(tables.subscriptions, group, clock)
         self._queues = QueueRows(tables)
         self._appender = Appender(
-            tables, Deduplicator(tables.deliveries, event_names or {}), outbox
+            tables, Deduplicator(tables.deliveries, event_names or {}), outbox, lease
+        )
+        self._statements = (
+            SingleStatements(tables, outbox, group, lease, self._appender)
+            if transactions.has_writing_ctes
+            else None
         )
         self._claimer = Claimer(tables, self._subscriptions, self._queues, lease, self._outages)
         self._delete = BatchSql(tables.deliveries).delete()
@@ -107,26 +115,41 @@ class SqlAlchemyDeliveryStore:
         return stored | {event_type for _, event_type in self._declared}
 
     def store(self, events: Sequence[ReceivedEvent]) -> Mapping[str, Collection[str]]:
-        return self._write(lambda connection, group: self._append(connection, group, events))
+        return self.store_and_claim(events, ()).subscribers
+
+    def store_and_claim(
+        self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
+    ) -> Stored:
+        deadline = self._deadline()
+        stored = self._store_in_one_statement(events, requests) or self._write(
+            lambda connection, group: self._append(connection, group, events, requests)
+        )
+        for queue in stored.queues:
+            queue.deadline = deadline
+        return stored
 
     def store_in(
         self, connection: sa.Connection, events: Sequence[ReceivedEvent]
     ) -> Mapping[str, Collection[str]]:
         """Like ``store``, but in the transaction that fires their timers."""
-        return self._append(connection, self._subscriptions.read(connection), events)
+        return self._append(
+            connection, self._subscriptions.read(connection), events, ()
+        ).subscribers
 
     def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:
-        def claim(connection: sa.Connection) -> list[Claim]:
-            deadline = self._deadline()
-            group = self._subscriptions.read(connection)
-            claims = [self._claimer.claim(connection, group, request) for request in requests]
-            for result in claims:
-                for queue in result.queues:
-                    queue.deadline = deadline
-            return claims
-
-        with self._outages.watching():
-            return self._transactions.write(claim)
+        claims: dict[str, Claim] = {}
+        try:
+            with self._outages.watching():
+                unreadable: list[ClaimedQueue] = []
+                if self._statements is not None and requests:
+                    claims, unreadable = self._claim_in_one_statement(self._statements, requests)
+                if others := [request for request in requests if request.subscriber not in claims]:
+                    claims |= self._claim_in_transaction(others, unreadable)
+        except OutboxStoreError:
+            # Claimed queues must reach the caller. Its next call meets the error again.
+            if not any(claim.queues for claim in claims.values()):
+                raise
+        return [claims.get(request.subscriber, _CLAIM_AGAIN) for request in requests]
 
     def renew(self, queues: Sequence[ClaimedQueue]) -> None:
         def renew(connection: sa.Connection) -> dict[ClaimedQueue, float]:
@@ -140,17 +163,10 @@ class SqlAlchemyDeliveryStore:
                 queue.deadline = deadline
 
     def release(self, queues: Sequence[ClaimedQueue]) -> Sequence[ClaimedQueue]:
-        def release(connection: sa.Connection, group: Group) -> list[ClaimedQueue]:
-            if connection.dialect.name != "sqlite":  # there, a handler's own lock causes errors
-                self._refund_attempts(queues)
-            for queue in queues:
-                was_tried = queue.finished or queue.unmarked or queue.result
-                if queue.is_probe and not was_tried and group.probe_at(queue.subscriber):
-                    self._subscriptions.update(connection, queue.subscriber, probe_at=group.now)
-            return self._queues.release(connection, group, queues)
-
         with self._outages.watching():
-            return self._write(release)
+            released = self._release_in_one_statement(queues)
+            others = [queue for queue in queues if queue not in released]
+            return self._write(functools.partial(self._release, queues=others)) if others else []
 
     def abandon(self, queues: Sequence[ClaimedQueue]) -> None:
         for attempt in range(1, _MAX_LOCK_ATTEMPTS + 1):
@@ -167,7 +183,9 @@ class SqlAlchemyDeliveryStore:
         )
 
     def complete(self, deliveries: Sequence[ClaimedDelivery]) -> None:
-        self._transactions.write(lambda connection: self.complete_in(connection, deliveries))
+        # A batch must be rolled back if only some of its deliveries are still held.
+        run = self._transactions.single if len(deliveries) == 1 else self._transactions.write
+        run(lambda connection: self.complete_in(connection, deliveries))
 
     def complete_in(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
         """Like ``complete``, but in a handler's transaction."""
@@ -214,12 +232,78 @@ class SqlAlchemyDeliveryStore:
 
         return self._write(purge)
 
+    def _store_in_one_statement(
+        self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
+    ) -> Stored | None:
+        statements = self._statements
+        group = self._subscriptions.last_read
+        if statements is None or group is None or group.missing(self._declared.values()):
+            return None
+        try:
+            return self._transactions.single(
+                lambda connection: statements.store(connection, group, events, requests)
+            )
+        except OutboxStoreError as error:
+            if not is_unique_violation(error.__cause__):
+                raise
+            return None
+
     def _append(
-        self, connection: sa.Connection, group: Group, events: Sequence[ReceivedEvent]
-    ) -> Mapping[str, Collection[str]]:
+        self,
+        connection: sa.Connection,
+        group: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+    ) -> Stored:
         # An event without a subscription is acknowledged and dropped.
         group = self._subscriptions.restore(connection, group, self._declared.values())
-        return self._appender.append(connection, group, events)
+        return self._appender.append(connection, group, events, requests)
+
+    def _claim_in_one_statement(
+        self, statements: SingleStatements, requests: Sequence[ClaimRequest]
+    ) -> Polled:
+        def claim(connection: sa.Connection) -> Polled:
+            deadline = self._deadline()
+            polled = statements.claim(connection, requests)
+            _set_deadlines(polled.claims.values(), deadline)
+            return polled
+
+        return self._transactions.single(claim)
+
+    def _claim_in_transaction(
+        self, requests: Sequence[ClaimRequest], unreadable: Sequence[ClaimedQueue]
+    ) -> dict[str, Claim]:
+        def claim(connection: sa.Connection) -> dict[str, Claim]:
+            deadline = self._deadline()
+            group = self._subscriptions.read(connection)
+            if unreadable:
+                self._queues.release(connection, group, unreadable)
+            claims = self._claimer.claim(connection, group, requests)
+            _set_deadlines(claims.values(), deadline)
+            return claims
+
+        return self._transactions.write(claim)
+
+    def _release_in_one_statement(self, queues: Sequence[ClaimedQueue]) -> set[ClaimedQueue]:
+        plain = [
+            queue for queue in queues if not (queue.result or queue.unmarked or queue.is_probe)
+        ]
+        if self._statements is None or not plain:
+            return set()
+        return set(
+            self._transactions.single(functools.partial(self._statements.release, queues=plain))
+        )
+
+    def _release(
+        self, connection: sa.Connection, group: Group, queues: Sequence[ClaimedQueue]
+    ) -> list[ClaimedQueue]:
+        if connection.dialect.name != "sqlite":  # there, a handler's own lock causes errors
+            self._refund_attempts(queues)
+        for queue in queues:
+            was_tried = queue.finished or queue.unmarked or queue.result
+            if queue.is_probe and not was_tried and group.probe_at(queue.subscriber):
+                self._subscriptions.update(connection, queue.subscriber, probe_at=group.now)
+        return self._queues.release(connection, group, queues)
 
     def _refund_attempts(self, queues: Sequence[ClaimedQueue]) -> None:
         """Do not count failures during an outage: a handler may have used a session of its own."""
@@ -262,6 +346,12 @@ class SqlAlchemyDeliveryStore:
                 retries += 1
                 if retries > _MAX_DUPLICATE_RETRIES or not is_unique_violation(error.__cause__):
                     raise
+
+
+def _set_deadlines(claims: Collection[Claim], deadline: float) -> None:
+    for claim in claims:
+        for queue in claim.queues:
+            queue.deadline = deadline
 
 
 def backlogs_of(

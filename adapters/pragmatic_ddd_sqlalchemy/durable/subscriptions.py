@@ -82,6 +82,10 @@ class Group:
         times = (utc(row["probe_at"]) for row in self._rows_of(subscriber) if row["probe_at"])
         return max(times, default=None)
 
+    def is_active(self, subscriber: str) -> bool:
+        """Return whether neither an operator nor an error has paused a subscriber."""
+        return not any(row["is_paused"] or row["probe_at"] for row in self._rows_of(subscriber))
+
     def longest_delay(self, subscriber: str) -> dt.timedelta:
         """Return the longest delay of a subscriber and of those that it waits for."""
         names = [subscriber]
@@ -100,9 +104,14 @@ class Group:
 
 
 class SubscriptionRows:
-    """Reads and changes the subscriptions of one group, in the caller's transaction."""
+    """Reads and changes the subscriptions of one group, in the caller's transaction.
+
+    Attributes:
+        last_read: The latest result of ``read``. It may be outdated, or have been rolled back.
+    """
 
     def __init__(self, table: sa.Table, group: str, clock: Clock = database_clock) -> None:
+        self.last_read: Group | None = None
         self._clock = clock
         self._table = table
         self._group = group
@@ -113,7 +122,9 @@ class SubscriptionRows:
         result = self._read.on(connection).execute(connection, {"group": self._group})
         rows = as_rows(SubscriptionRow, result)
         now = utc(rows[0]["clock"]) if rows else database_time(connection, self._table)
-        return Group(self._group, self._clock(now), rows)
+        group = Group(self._group, self._clock(now), rows)
+        self.last_read = group
+        return group
 
     def register(
         self, connection: sa.Connection, group: Group, registrations: Sequence[Registration]

@@ -28,8 +28,25 @@ _MIN_TIMEOUT = dt.timedelta(seconds=10)
 _DISABLED = ("enable_seqscan", "enable_bitmapscan", "enable_hashjoin", "enable_mergejoin", "jit")
 
 
+def suspension_marker(lease: dt.timedelta) -> str:
+    """Return the PostgreSQL call that lets others terminate a session whose client is suspended."""
+    return suspension_limit(2 * _idle_seconds(lease))  # its own process would have given up
+
+
+def _timeout(lease: dt.timedelta) -> dt.timedelta:
+    return max(lease / 2, _MIN_TIMEOUT)
+
+
+def _idle_seconds(lease: dt.timedelta) -> int:
+    return math.ceil(_timeout(lease).total_seconds() / 2)
+
+
 class ITransactions(Protocol):
     """Runs functions in transactions; see ``StoreTransactions``."""
+
+    @property
+    def has_writing_ctes(self) -> bool:
+        """Whether one statement may change several tables."""
 
     def write(self, work: Callable[[sa.Connection], T]) -> T: ...
 
@@ -46,15 +63,15 @@ class DeliveryTransactions:
 
     def __init__(self, engine: sa.Engine, tables: DurableTables, lease: dt.timedelta) -> None:
         dialect = outbox_dialect(outbox_message, engine.dialect)
+        self.has_writing_ctes = engine.dialect.name == "postgresql"
         pool = StorePool(engine, is_separate=True)
         self._inner = StoreTransactions(engine, dialect, tables.deliveries, pool)
-        self._timeout = max(lease / 2, _MIN_TIMEOUT)
-        self._idle_seconds = math.ceil(self._timeout.total_seconds() / 2)
+        self._timeout = _timeout(lease)
+        self._idle_seconds = _idle_seconds(lease)
         settings = dict.fromkeys(_DISABLED, "off")
         settings["idle_in_transaction_session_timeout"] = f"{self._idle_seconds}s"
         calls = (f"set_config('{name}', '{value}', true)" for name, value in settings.items())
-        limit = suspension_limit(2 * self._idle_seconds)  # its own process would have given up
-        self._postgresql_opening = f"SELECT {', '.join(calls)}, {limit}"
+        self._postgresql_opening = f"SELECT {', '.join(calls)}, {suspension_marker(lease)}"
         self._terminate_at = 0.0
         writers = _MAX_CONNECTIONS if dialect.has_concurrent_writers else 1
         self._slots = threading.Semaphore(min(writers, capacity_of(engine) or writers))

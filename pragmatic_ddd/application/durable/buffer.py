@@ -13,12 +13,12 @@ import heapq
 import itertools
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
 from pragmatic_ddd.application.durable.processing import Item
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
-from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue
+from pragmatic_ddd.ports.deliveries import MAX_CLAIM_BYTES, ClaimedDelivery, ClaimedQueue
 
 _PREFETCH_SECONDS = 0.4
 _MAX_HOLD_SECONDS = 1.0
@@ -38,6 +38,7 @@ class ClaimBuffer:
         self._ended: list[ClaimedQueue] = []
         self._workers = 0
         self._seconds_per_delivery = 0.0
+        self._max_prefetch = MAX_BATCH_SIZE
         self._is_closed = False
         self._lock = threading.RLock()  # a signal handler may shut down
 
@@ -62,19 +63,28 @@ class ClaimBuffer:
         with self._lock:
             concurrency = self.subscriber.concurrency
             pace = self._seconds_per_delivery
-            idle = 0 if self._ready else concurrency - len(self._running)
+            idle = self._idle_workers()
             stalled = time.monotonic() - _MAX_HOLD_SECONDS
             ahead = 0
             if pace and (idle or next(reversed(self._running.values()), 0.0) > stalled):
-                ahead = min(int(concurrency * _PREFETCH_SECONDS / pace), MAX_BATCH_SIZE)
+                ahead = min(int(concurrency * _PREFETCH_SECONDS / pace), self._max_prefetch)
             if not idle and self._ready_deliveries >= ahead // 2:
                 return 0
             batches = idle - (-ahead // self._batch_size)
             return min(batches, MAX_BATCH_SIZE // self._batch_size) * self._batch_size
 
-    def add(self, queues: Iterable[ClaimedQueue]) -> None:
-        """Add claimed queues."""
+    def idle_capacity(self) -> int:
+        """Return how many deliveries could start now."""
         with self._lock:
+            return min(self._idle_workers() * self._batch_size, MAX_BATCH_SIZE)
+
+    def add(self, queues: Sequence[ClaimedQueue]) -> None:
+        """Add claimed queues."""
+        sizes = [len(delivery.message.payload) for queue in queues for delivery in queue.deliveries]
+        with self._lock:
+            if total_bytes := sum(sizes):  # the next events are likely to be as large
+                fitting = MAX_CLAIM_BYTES * len(sizes) // total_bytes
+                self._max_prefetch = min(fitting, MAX_BATCH_SIZE)
             until = time.monotonic() + _MAX_HOLD_SECONDS
             for queue in queues:
                 self._held_until[queue] = until
@@ -129,6 +139,9 @@ class ClaimBuffer:
             ended = self._ended
             self._ended = []
             return ended
+
+    def _idle_workers(self) -> int:
+        return 0 if self._ready else self.subscriber.concurrency - len(self._running)
 
     def _is_current(self, queue: ClaimedQueue) -> bool:
         is_held = not self._is_closed and time.monotonic() < self._held_until[queue]

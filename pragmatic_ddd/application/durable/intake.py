@@ -1,4 +1,4 @@
-"""Stores received events for a group's subscribers, and wakes those of this process."""
+"""Stores received events for a group's subscribers."""
 
 import contextlib
 import threading
@@ -32,11 +32,11 @@ class Intake:
 
     Attributes:
         deliveries: The group's deliveries.
-        wake: Called after each commit with the names of the subscribers.
+        submit: Stores a batch; see ``DeliveryScheduler.submit``.
     """
 
     deliveries: IDeliveryStore
-    wake: Callable[[Collection[str]], None]
+    submit: Callable[[Sequence[ReceivedEvent]], Collection[str]]
     _next: _SharedBatch = attrs.field(factory=_SharedBatch, init=False)
     _joining: threading.Lock = attrs.field(factory=threading.Lock, init=False)
     _storing: threading.Lock = attrs.field(factory=threading.Lock, init=False)
@@ -77,9 +77,7 @@ class Intake:
 
     def _store(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
         with _as_outage():
-            subscribers = self.deliveries.store(events)
-        self.wake({name for names in subscribers.values() for name in names})
-        return subscribers.keys()
+            return self.submit(events)
 
 
 @contextlib.contextmanager

@@ -1,9 +1,12 @@
 """The thread that claims, renews and releases queues for all durable subscribers of a process."""
 
+import contextlib
+import contextvars
 import datetime as dt
 import functools
 import logging
 import math
+import threading
 import time
 from collections.abc import Collection, Sequence
 
@@ -16,11 +19,18 @@ from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import OutboxStoreError, PragmaticError
-from pragmatic_ddd.ports.deliveries import ClaimedQueue, DeliveryResult, DeliveryStatus
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.deliveries import (
+    ClaimedQueue,
+    ClaimRequest,
+    DeliveryResult,
+    DeliveryStatus,
+)
 
 _logger = logging.getLogger(__name__)
 
 _BUSY_TICK_SECONDS = 0.25
+_IDLE_TICK_SECONDS = 1.0
 _RELEASE_SECONDS = 3.0
 _RENEW_AT = 2 / 3  # of the lease remaining
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=2))
@@ -49,7 +59,18 @@ class DeliveryScheduler:
         self._store = processor.store
         self._config = config
         self._buffers = {subscriber.name: ClaimBuffer(subscriber) for subscriber in subscribers}
+        self._dependencies = {
+            subscriber.name: {
+                name for handler in subscriber.handlers.values() for name in handler.depends_on
+            }
+            for subscriber in subscribers
+        }
         self._claim_at = dict.fromkeys(self._buffers, 0.0)
+        self._poll_at = 0.0
+        # A tick sends no statement. It notices the claims of ``submit`` in time to renew them.
+        self._idle_tick = min(_IDLE_TICK_SECONDS, config.lease.total_seconds() / 4)
+        self._claiming_on_insert = threading.Lock()
+        self._starting_workers = threading.Lock()
         self._woken: set[str] = set()
         self._to_release: list[ClaimedQueue] = []
         self._is_releasing = False
@@ -77,8 +98,27 @@ class DeliveryScheduler:
     def wake(self, subscribers: Collection[str]) -> None:
         """Claim for these subscribers without waiting for the next poll. Never blocks."""
         self.activity = object()
-        self._woken.update(self._buffers.keys() & subscribers)
-        self._wake_up.notify()
+        if names := self._buffers.keys() & subscribers:
+            self._woken.update(names)
+            self._wake_up.notify()
+
+    def submit(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
+        """Store events, and pass them to idle workers without a separate claim. Thread-safe.
+
+        Returns:
+            The event names that have a subscriber.
+        """
+        with contextlib.ExitStack() as stack:
+            requests: list[ClaimRequest] = []
+            # Concurrent callers would claim for the same idle worker.
+            if self._claiming_on_insert.acquire(blocking=False):
+                stack.callback(self._claiming_on_insert.release)
+                requests = self._requests_of_idle_subscribers(events)
+            stored = self._store.store_and_claim(events, requests)
+            names = {name for names in stored.subscribers.values() for name in names}
+            self._hand_over(stored.queues)
+            self.wake(names.difference(stored.supplied))
+        return stored.subscribers.keys()
 
     def running(self) -> dict[Item, float]:
         """Return the first item and the monotonic start time of each running batch."""
@@ -107,6 +147,30 @@ class DeliveryScheduler:
         if not self._processor.is_in_handler:  # the thread waits for that handler
             self._thread.join(seconds + 2 * _RELEASE_SECONDS)
 
+    def _requests_of_idle_subscribers(self, events: Sequence[ReceivedEvent]) -> list[ClaimRequest]:
+        if not self.is_alive or self._failures or self._stop_at != math.inf:
+            return []
+        event_types = {event.message.event_type for event in events}
+        return [
+            buffer.subscriber.request(limit)
+            for name, buffer in self._buffers.items()
+            if not event_types.isdisjoint(buffer.subscriber.handlers)
+            and not self._is_claim_due(name)  # new events must not keep overtaking a backlog
+            and (limit := buffer.idle_capacity())
+        ]
+
+    def _hand_over(self, queues: Sequence[ClaimedQueue]) -> None:
+        for name in dict.fromkeys(queue.subscriber for queue in queues):
+            buffer = self._buffers[name]
+            buffer.add([queue for queue in queues if queue.subscriber == name])
+            # The events are stored, so the caller must not fail. The next round tries again.
+            with contextlib.suppress(RuntimeError):
+                # A task would inherit the caller's context.
+                contextvars.Context().run(self._start_workers, buffer)
+
+    def _is_claim_due(self, subscriber: str) -> bool:
+        return subscriber in self._woken or self._claim_at[subscriber] <= time.monotonic()
+
     def _has_claims(self) -> bool:
         is_empty = all(buffer.is_empty for buffer in self._buffers.values())
         return not is_empty or self._is_releasing
@@ -118,6 +182,9 @@ class DeliveryScheduler:
                 time.sleep(_BUSY_TICK_SECONDS)  # wake-ups must not turn the backoff into a spin
             self._wake_up.sleep(wait)
         end = time.monotonic() + _RELEASE_SECONDS
+        # What a running ``submit`` claims would otherwise wait until its lease has expired.
+        if self._claiming_on_insert.acquire(timeout=_RELEASE_SECONDS / 2):
+            self._claiming_on_insert.release()
         while (wait := self._round()) < end - time.monotonic() and self._to_release:
             time.sleep(wait)
         for item in self.running():
@@ -161,7 +228,7 @@ class DeliveryScheduler:
             self._failures = 0
             self._failure_reminder.reset()
             _logger.info("durable subscribers have resumed")
-        waits = [self._config.poll_interval.total_seconds()]
+        waits = [self._idle_tick]
         if self._to_release:
             waits.append(_LOCK_BACKOFF.delay(self._locked_rounds).total_seconds())
         for name, buffer in self._buffers.items():
@@ -188,11 +255,11 @@ class DeliveryScheduler:
             is_stuck = len(self._to_release) == len(queues)
             self._locked_rounds = self._locked_rounds + 1 if is_stuck else 0
             names = {queue.subscriber for queue in queues}
-            for name, buffer in self._buffers.items():
-                handlers = buffer.subscriber.handlers.values()
-                if name in names or any(
-                    names.intersection(handler.depends_on) for handler in handlers
-                ):
+            with_more_work = {
+                queue.subscriber for queue in queues if queue.is_probe or not queue.is_drained
+            }
+            for name, dependencies in self._dependencies.items():
+                if name in with_more_work or not names.isdisjoint(dependencies):
                     self._claim_at[name] = 0.0
         self._is_releasing = bool(self._to_release)
 
@@ -200,7 +267,7 @@ class DeliveryScheduler:
         while self._woken:
             self._claim_at[self._woken.pop()] = 0.0
         now = time.monotonic()
-        poll = self._config.poll_interval
+        is_poll_due = self._poll_at <= now
         requests = [
             # A claim that has failed may have been too large.
             buffer.subscriber.request(
@@ -211,10 +278,12 @@ class DeliveryScheduler:
         ]
         claims = self._store.claim(requests) if requests else ()
         now = time.monotonic()
+        if is_poll_due:  # all subscribers poll at the same time, so that one call serves them
+            self._poll_at = now + self._config.poll_interval.total_seconds()
         for request, claim in zip(requests, claims, strict=True):
             name = request.subscriber
-            wait = poll if claim.next_in is None else claim.next_in
-            self._claim_at[name] = now + min(wait, poll).total_seconds()
+            wait = math.inf if claim.next_in is None else claim.next_in.total_seconds()
+            self._claim_at[name] = min(now + wait, self._poll_at)
             self.paused[name] = claim.is_paused
             if claim.is_paused:
                 self._buffers[name].expire()
@@ -229,7 +298,8 @@ class DeliveryScheduler:
             if not buffer.add_worker():
                 return
             try:
-                subscriber.workers.start(f"subscriber {subscriber.name}", work)
+                with self._starting_workers:
+                    subscriber.workers.start(f"subscriber {subscriber.name}", work)
             except RuntimeError:
                 buffer.remove_worker()
                 raise
@@ -250,8 +320,7 @@ class DeliveryScheduler:
                 for queue in (item.queue for item in batch if item.queue.may_continue):
                     queue.result = result
             buffer.put_back(batch)
-            is_due = name in self._woken or self._claim_at[name] <= time.monotonic()
-            if is_due and buffer.demand():
+            if self._is_claim_due(name) and buffer.demand():
                 self._wake_up.notify()
         self._wake_up.notify()
 

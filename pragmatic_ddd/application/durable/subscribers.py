@@ -18,7 +18,7 @@ class IWorkers(Protocol):
     """Runs a subscriber's workers, as threads or as tasks of an event loop."""
 
     def start(self, name: str, work: Callable[[], None]) -> None:
-        """Start a worker, or raise ``RuntimeError``. Only one thread calls this."""
+        """Start a worker, or raise ``RuntimeError``. One thread at a time calls this."""
 
     def blocking(self, function: Callable[[], T]) -> T:
         """Call a blocking function from a worker."""

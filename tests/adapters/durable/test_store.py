@@ -327,14 +327,20 @@ def test_concurrent_callers_share_a_transaction_but_not_an_invalid_event(
     store, monkeypatch, index, stored, commits
 ):
     monkeypatch.setattr("pragmatic_ddd.application.durable.intake._MAX_WAIT_SECONDS", 60)
-    woken = []
-    intake = Intake(store, woken.append)
+    committed = []
+
+    def submit(batch):
+        event_types = store.store(batch)
+        committed.append(batch)
+        return event_types
+
+    intake = Intake(store, submit)
     with ThreadPoolExecutor(3) as pool, intake._storing:
         batches = events("a1"), events("b1", event_index=index), events("c1")
         results = [pool.submit(intake.store, one) for one in batches]
         eventually(lambda: len(intake._next.events) == 3)
     assert [one.exception() is None for one in results] == [True, not index, True]
-    assert (len(claim(store)), len(woken)) == (stored, commits)
+    assert (len(claim(store)), len(committed)) == (stored, commits)
 
 
 def test_a_delay_does_not_count_as_backlog_age_even_for_a_dependent(store, database):

@@ -1,0 +1,180 @@
+"""PostgreSQL statements that store, claim and release deliveries in one round trip each.
+
+Each is the text of a ``ReplannedSql``. It covers the common case and changes nothing in any other;
+see ``durable.single_statements``. Two things differ from a transaction:
+
+- A statement has one snapshot, but a lock returns the newest version of a row. The deliveries that
+  it sees match a locked queue only if that row is ``{unchanged}``.
+- Planner settings cannot precede it. Every table is therefore probed by key for each row of a small
+  input, and ``= ANY (ARRAY[key])`` rules out hash and merge joins.
+"""
+
+# Shared SQL fragments. A fragment may refer to the ones after it.
+FRAGMENTS = {
+    "unchanged": """locked.version = (
+        SELECT seen.xmin FROM {queues} AS seen WHERE seen.queue_key = locked.queue_key)""",
+    # The CASE hides the statistics, with which the planner may expect few rows and sort them all.
+    "of_request": """q.consumer_group = {group} AND q.subscriber = request.subscriber
+        AND CASE WHEN q.event_type = ANY (request.event_types) THEN true ELSE false END""",
+    # Always true, but estimated to be rare. A large estimate would lead to scans or to JIT.
+    "few_requests": "NULLIF(b.subscriber, b.subscriber) IS NULL",
+    "few_queues": "NULLIF(b.queue_key, b.queue_key) IS NULL",
+    "group": "CAST(:group AS text)",
+    # The rows to store have their times as offsets from the epoch.
+    "due_at": "{now} + make_interval(secs => date_part('epoch', b.due_at))",
+    "now": "statement_timestamp()",
+}
+
+# A resend keeps the receipt of the first send.
+WAS_SENT = "(SELECT o.receipt FROM {outbox} AS o WHERE o.message_id = b.value) IS NOT NULL"
+
+# The aggregate in `inserted` makes it lock all queues, in the given order, before its first insert.
+STORE = """
+verified AS MATERIALIZED (
+    SELECT {has_current_plan} AND CAST(CAST(:subscriptions AS text) AS jsonb) = (
+        SELECT COALESCE(jsonb_agg(
+            jsonb_build_array(s.subscriber, s.event_type, s.delay_ms, s.is_ordered, s.depends_on,
+                s.is_paused <> 0 OR s.probe_at IS NOT NULL)
+            ORDER BY s.subscriber COLLATE "C", s.event_type COLLATE "C"), '[]')
+        FROM {subscriptions} AS s
+        WHERE s.consumer_group = {group} AND (s.is_paused <> 0 OR s.probe_at IS NOT NULL
+            OR (SELECT CAST(CAST(:event_types AS text) AS jsonb)) @> to_jsonb(s.event_type))
+    ) AND NOT EXISTS (
+        SELECT 1 FROM json_array_elements_text(CAST(:message_ids AS json)) AS b
+        WHERE {was_sent} OR (
+            SELECT bool_or(d.consumer_group = {group}) FROM {deliveries} AS d
+            WHERE d.message_id = b.value)
+    ) AS is_stored
+), reserved AS (
+    INSERT INTO {queues} AS q (queue_key, consumer_group, subscriber, event_type, head, tail,
+        claimed, claim_token, due_at)
+    SELECT b.queue_key, b.consumer_group, b.subscriber, b.event_type, b.head, b.tail,
+        b.claimed, b.claim_token, {due_at}
+    FROM {new_queues} WHERE (SELECT is_stored FROM verified)
+    ON CONFLICT (queue_key) DO UPDATE SET tail = q.tail + excluded.tail
+    RETURNING q.queue_key, q.tail, q.claim_token
+), inserted AS (
+    INSERT INTO {deliveries} ({given_columns}, seq, created_at, status_at, due_at)
+    SELECT {given_columns},
+        CAST((SELECT jsonb_object_agg(queue_key, tail) FROM reserved) ->> b.queue_key AS bigint)
+            + b.seq,
+        {now}, {now}, {due_at}
+    FROM {new_deliveries} WHERE (SELECT is_stored FROM verified)
+    RETURNING id, queue_key, message_id
+), result AS (
+    SELECT verified.is_stored, inserted.* FROM verified LEFT JOIN inserted ON (
+        inserted.queue_key IN (
+            SELECT queue_key FROM reserved WHERE claim_token = CAST(:claim_token AS text))
+    ) IS TRUE
+)"""
+
+# It takes due queues up to the first that needs a transaction, so that none is passed over forever.
+# The later scans start at `earliest`, behind the dead index entries that an old snapshot keeps.
+# The result can be large, and the server holds the locks until the client has read it.
+CLAIM = """
+requests AS MATERIALIZED (
+    SELECT request.*, request.subscriber IN (
+        SELECT subscriber FROM {subscriptions} WHERE consumer_group = {group} AND is_paused <> 0
+    ) AS is_paused, request.subscriber IN (
+        SELECT subscriber FROM {subscriptions}
+        WHERE consumer_group = {group} AND probe_at IS NOT NULL
+    ) AS is_probing, (
+        SELECT q.due_at FROM {queues} AS q WHERE {of_request} AND q.due_at IS NOT NULL
+        ORDER BY q.due_at LIMIT 1
+    ) AS earliest, (SELECT {suspension_marker}) AS is_marked
+    FROM (
+        SELECT * FROM json_to_recordset(CAST(:batch AS json))
+            AS b (subscriber text, event_types text[], max_deliveries integer, breadth integer)
+        WHERE {has_current_plan} AND {few_requests}
+    ) AS request
+), locked AS MATERIALIZED (
+    SELECT request.*, b.* FROM requests AS request, LATERAL (
+        SELECT * FROM (
+            SELECT q.queue_key, q.head, q.tail, q.claim_token, q.due_at, q.xmin AS version
+            FROM {queues} AS q
+            WHERE {of_request} AND q.due_at BETWEEN request.earliest AND {now}
+            ORDER BY q.due_at LIMIT request.max_deliveries FOR UPDATE SKIP LOCKED
+        ) AS due LIMIT {max_queues}
+    ) AS b
+    WHERE request.earliest <= {now} AND NOT request.is_paused AND NOT request.is_probing
+        AND {few_queues}
+), shares AS MATERIALIZED (
+    SELECT wanted.*, row_number() OVER in_order AS place,
+        max_deliveries + depth - sum(depth) OVER in_order AS remaining
+    FROM (
+        SELECT locked.*, locked.claim_token IS NULL AND {unchanged} AS is_free,
+            CAST(LEAST(tail - head,
+                1 + (max_deliveries - 1) / LEAST(breadth, count(*) OVER (PARTITION BY subscriber))
+            ) AS integer) AS depth
+        FROM locked
+    ) AS wanted
+    WINDOW in_order AS (PARTITION BY subscriber ORDER BY due_at, queue_key)
+), candidates AS (
+    SELECT share.subscriber, share.place, queued.*,
+        bool_and(queued.id IS NOT NULL) OVER in_order AS is_reached,
+        sum(queued.bytes) OVER in_order - queued.bytes AS earlier_bytes
+    FROM shares AS share LEFT JOIN LATERAL (
+        SELECT {claim_columns}, COALESCE(octet_length(payload), 0) AS bytes,
+            seq = share.head + row_number() OVER in_queue - 1 AND bool_and(
+                status <> 'FAILED' AND due_at <= {now} AND event_type = ANY (share.event_types)
+            ) OVER in_queue AS is_runnable
+        FROM {deliveries}
+        WHERE queue_key = share.queue_key AND seq >= share.head AND seq < share.head + share.depth
+        WINDOW in_queue AS (ORDER BY seq ROWS UNBOUNDED PRECEDING)
+        ORDER BY seq LIMIT GREATEST(share.remaining, 0)
+    ) AS queued ON share.is_free AND queued.is_runnable
+    WHERE share.remaining > 0
+    WINDOW in_order AS (PARTITION BY share.subscriber ORDER BY share.place, queued.seq)
+), taken AS MATERIALIZED (
+    SELECT subscriber, place, {claim_columns} FROM candidates AS b
+    WHERE is_reached AND earlier_bytes < {max_bytes} AND {few_queues}
+), leased AS (
+    UPDATE {queues} AS q
+    SET claimed = b.claimed, claim_token = CAST(:claim_token AS text),
+        due_at = {now} + make_interval(secs => CAST(:lease AS float))
+    FROM (SELECT queue_key, count(*) AS claimed FROM taken GROUP BY queue_key) AS b
+    WHERE q.queue_key = ANY (ARRAY[b.queue_key])
+), polled AS MATERIALIZED (
+    SELECT request.subscriber, request.is_paused, request.is_probing, date_part('epoch', (
+        SELECT q.due_at FROM {queues} AS q
+        WHERE {of_request} AND q.due_at >= request.earliest
+            AND q.queue_key NOT IN (SELECT queue_key FROM taken)
+        ORDER BY q.due_at LIMIT 1
+    ) - {now}) AS next_in
+    FROM requests AS request
+), result AS (
+    SELECT * FROM polled LEFT JOIN taken USING (subscriber)
+)"""
+
+# It looks for the first unfinished delivery, because a failover may have lost completions.
+RELEASE = """
+released AS MATERIALIZED (
+    SELECT locked.queue_key, first.*
+    FROM json_to_recordset(CAST(:batch AS json))
+        AS b (queue_key text, claim_token text, subscriber text),
+    LATERAL (
+        SELECT q.queue_key, q.head, q.xmin AS version FROM {queues} AS q
+        WHERE q.queue_key = b.queue_key AND q.claim_token = b.claim_token FOR UPDATE SKIP LOCKED
+    ) AS locked
+    LEFT JOIN LATERAL (
+        SELECT d.seq, d.event_type, d.status, d.due_at FROM {deliveries} AS d
+        WHERE d.queue_key = locked.queue_key AND d.seq >= locked.head ORDER BY d.seq LIMIT 1
+    ) AS first ON true
+    WHERE {has_current_plan} AND {few_queues} AND {unchanged} AND b.subscriber NOT IN (
+        SELECT json_array_elements_text(CAST(depends_on AS json)) FROM {subscriptions}
+        WHERE consumer_group = {group} AND depends_on <> '[]')
+), deleted AS (
+    DELETE FROM {queues} AS q USING released
+    WHERE q.queue_key = ANY (ARRAY[released.queue_key]) AND released.seq IS NULL
+    RETURNING q.queue_key
+), rescheduled AS (
+    UPDATE {queues} AS q
+    SET head = released.seq, event_type = released.event_type, due_at = released.due_at,
+        claimed = 0, claim_token = NULL
+    FROM released
+    WHERE q.queue_key = ANY (ARRAY[released.queue_key]) AND released.status = 'PENDING'
+    RETURNING q.queue_key
+), result AS (
+    SELECT queue_key, true AS is_drained FROM deleted
+    UNION ALL SELECT queue_key, false FROM rescheduled
+)"""

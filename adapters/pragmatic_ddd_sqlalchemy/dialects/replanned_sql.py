@@ -1,0 +1,63 @@
+"""A PostgreSQL statement that gets a new plan when its tables grow or shrink.
+
+The server keeps the plan of a prepared statement until the next ANALYZE. A plan for an empty queue
+table would scan the backlog that a burst has added since. So the statement does nothing if the
+sizes have changed, and is repeated with another text. Unlike planner settings, this needs neither a
+transaction nor session state, which a pooler would pass to other clients.
+"""
+
+import secrets
+from collections.abc import Mapping
+from typing import Generic, NamedTuple, cast
+
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import RowT, as_dicts
+from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+
+_STATEMENT = """
+WITH tables AS MATERIALIZED (SELECT concat({sizes}) AS sizes), {ctes}
+SELECT tables.sizes, result.* FROM tables LEFT JOIN result ON true
+"""
+_HAS_CURRENT_PLAN = "(SELECT sizes FROM tables) = CAST(:sizes AS text)"
+# One digit for a table's size in KiB. Above the last bound, the plans no longer change.
+_SIZE = """width_bucket(
+    pg_relation_size(CAST(CAST(pg_typeof(CAST(NULL AS {table})) AS text) AS regclass)) / 1024,
+    CAST(ARRAY[32, 128, 512, 4096] AS bigint[]))"""
+
+
+class _Plan(NamedTuple):
+    sizes: str
+    sql: Sql
+
+
+class ReplannedSql(Generic[RowT]):
+    """A statement with writing CTEs. Thread-safe.
+
+    Args:
+        ctes: The CTEs, of which the last is ``result``. They must neither write nor probe a table
+            unless ``{has_current_plan}`` is true.
+        tables: The tables, by their placeholder.
+    """
+
+    def __init__(self, ctes: str, tables: Mapping[str, sa.Table]) -> None:
+        self._tables = {name: table for name, table in tables.items() if name in ctes}
+        self._text = _STATEMENT.format(
+            sizes=", ".join(_SIZE.format(table=name) for name in self._tables),
+            ctes=ctes.replace("{has_current_plan}", _HAS_CURRENT_PLAN),
+        )
+        self._plan = self._new_plan("0" * len(self._tables))
+
+    def fetch(self, connection: sa.Connection, parameters: Mapping[str, object]) -> list[RowT]:
+        """Return the rows of ``result``, or one row of NULLs if it has none."""
+        while True:
+            plan = self._plan
+            rows = as_dicts(plan.sql.execute(connection, {"sizes": plan.sizes, **parameters}))
+            if rows[0]["sizes"] == plan.sizes:
+                return cast("list[RowT]", rows)
+            self._plan = self._new_plan(rows[0]["sizes"])
+
+    def _new_plan(self, sizes: str) -> _Plan:
+        # Never an earlier text, which the server may have planned again for other sizes.
+        text = f"{self._text}/* plan {secrets.token_hex(4)} */"
+        return _Plan(sizes, Sql(text, other_tables=self._tables))
