@@ -193,7 +193,7 @@ class Stored:
     Attributes:
         subscribers: The subscribers of each event name that has any.
         queues: The new queues that the caller has claimed.
-        supplied: The subscribers whose new deliveries are all in those queues.
+        supplied: The subscribers whose new deliveries are all claimed.
     """
 
     subscribers: Mapping[str, Collection[str]]

@@ -13,8 +13,11 @@ see ``durable.single_statements``. Two things differ from a transaction:
 FRAGMENTS = {
     "unchanged": """locked.version = (
         SELECT seen.xmin FROM {queues} AS seen WHERE seen.queue_key = locked.queue_key)""",
-    # The CASE hides the statistics, with which the planner may expect few rows and sort them all.
+    # The redundant ranges make the index scan look cheap, and the CASE hides the statistics of the
+    # filter. Otherwise, a table that was empty at the last ANALYZE is read in full and sorted.
     "of_request": """q.consumer_group = {group} AND q.subscriber = request.subscriber
+        AND q.consumer_group BETWEEN (SELECT {group}) AND (SELECT {group})
+        AND q.subscriber BETWEEN request.subscriber AND request.subscriber
         AND CASE WHEN q.event_type = ANY (request.event_types) THEN true ELSE false END""",
     # Always true, but estimated to be rare. A large estimate would lead to scans or to JIT.
     "few_requests": "NULLIF(b.subscriber, b.subscriber) IS NULL",

@@ -116,7 +116,11 @@ class NewRows:
         for row in claimed:
             row_ids.setdefault(row["queue_key"], {})[row["message_id"]] = row["id"]
         queues = [self._claimed(key, row_ids[key]) for key in self._by_queue if key in row_ids]
-        waiting = {queue["subscriber"] for key, queue in self.queues.items() if key not in row_ids}
+        waiting = {
+            queue["subscriber"]
+            for key, queue in self.queues.items()
+            if key not in row_ids or queue["claimed"] < queue["tail"]
+        }
         return Stored(
             subscribers={
                 event_type: [registration.subscriber for registration in registrations]

@@ -41,14 +41,18 @@ def _idle_seconds(lease: dt.timedelta) -> int:
     return math.ceil(_timeout(lease).total_seconds() / 2)
 
 
-class ITransactions(Protocol):
+class IWriteTransactions(Protocol):
     """Runs functions in transactions; see ``StoreTransactions``."""
+
+    def write(self, work: Callable[[sa.Connection], T]) -> T: ...
+
+
+class ITransactions(IWriteTransactions, Protocol):
+    """All that a delivery store needs; see ``DeliveryTransactions``."""
 
     @property
     def has_writing_ctes(self) -> bool:
         """Whether one statement may change several tables."""
-
-    def write(self, work: Callable[[sa.Connection], T]) -> T: ...
 
     def read(self, work: Callable[[sa.Connection], T]) -> T: ...
 

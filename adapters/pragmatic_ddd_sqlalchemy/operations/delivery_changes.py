@@ -26,7 +26,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 )
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX
-from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.durable.transactions import IWriteTransactions
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING, SubscriberSql
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
@@ -63,7 +63,7 @@ class DeliveryChanges:
     """Changes one batch of deliveries, except the claimed ones."""
 
     def __init__(
-        self, transactions: ITransactions, sql: SubscriberSql, clock: Clock = database_clock
+        self, transactions: IWriteTransactions, sql: SubscriberSql, clock: Clock = database_clock
     ) -> None:
         self._transactions = transactions
         self._name = sql.name

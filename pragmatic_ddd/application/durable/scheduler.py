@@ -9,6 +9,7 @@ import math
 import threading
 import time
 from collections.abc import Collection, Sequence
+from weakref import WeakSet
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.config import DurableConfig
@@ -65,6 +66,7 @@ class DeliveryScheduler:
             }
             for subscriber in subscribers
         }
+        self._with_dependents = {name for names in self._dependencies.values() for name in names}
         self._claim_at = dict.fromkeys(self._buffers, 0.0)
         self._poll_at = 0.0
         # A tick sends no statement. It notices the claims of ``submit`` in time to renew them.
@@ -74,6 +76,9 @@ class DeliveryScheduler:
         self._woken: set[str] = set()
         self._to_release: list[ClaimedQueue] = []
         self._is_releasing = False
+        # Under steady traffic, queues that no known event waits for are released once per tick.
+        self._deferrable: WeakSet[ClaimedQueue] = WeakSet()
+        self._has_just_released = False
         self._failures = 0
         self._locked_rounds = 0
         self._failure_reminder = Reminder()
@@ -99,6 +104,7 @@ class DeliveryScheduler:
         """Claim for these subscribers without waiting for the next poll. Never blocks."""
         self.activity = object()
         if names := self._buffers.keys() & subscribers:
+            self._deferrable = WeakSet()  # the new events may be in those queues
             self._woken.update(names)
             self._wake_up.notify()
 
@@ -114,8 +120,10 @@ class DeliveryScheduler:
             if self._claiming_on_insert.acquire(blocking=False):
                 stack.callback(self._claiming_on_insert.release)
                 requests = self._requests_of_idle_subscribers(events)
+            deferrable = self._deferrable  # read first, so that any later ``wake`` discards it
             stored = self._store.store_and_claim(events, requests)
             names = {name for names in stored.subscribers.values() for name in names}
+            deferrable.update(stored.queues)
             self._hand_over(stored.queues)
             self.wake(names.difference(stored.supplied))
         return stored.subscribers.keys()
@@ -129,6 +137,7 @@ class DeliveryScheduler:
     def is_idle(self) -> bool:
         """Return whether no delivery for these subscribers is due, or running in any process."""
         if self._has_claims():
+            self._wake_up.notify()
             return False
         if not self._store.has_work(
             [buffer.subscriber.request(1) for buffer in self._buffers.values()]
@@ -228,7 +237,7 @@ class DeliveryScheduler:
             self._failures = 0
             self._failure_reminder.reset()
             _logger.info("durable subscribers have resumed")
-        waits = [self._idle_tick]
+        waits = [_BUSY_TICK_SECONDS if self._has_just_released else self._idle_tick]
         if self._to_release:
             waits.append(_LOCK_BACKOFF.delay(self._locked_rounds).total_seconds())
         for name, buffer in self._buffers.items():
@@ -249,6 +258,7 @@ class DeliveryScheduler:
         self._is_releasing = self._has_claims()
         for buffer in self._buffers.values():
             self._to_release += buffer.collect()
+        self._has_just_released = bool(self._to_release)
         if queues := self._to_release:
             self.activity = object()
             self._to_release = list(self._store.release(queues))
@@ -306,6 +316,8 @@ class DeliveryScheduler:
 
     def _work(self, buffer: ClaimBuffer) -> None:
         name = buffer.subscriber.name
+        is_deferred = False
+        batches = 0
         while batch := buffer.take():
             try:
                 if self._processor.process(buffer.subscriber, batch):
@@ -322,7 +334,20 @@ class DeliveryScheduler:
             buffer.put_back(batch)
             if self._is_claim_due(name) and buffer.demand():
                 self._wake_up.notify()
-        self._wake_up.notify()
+            batches += 1
+            is_deferred = batches == 1 and all(self._may_defer(item.queue) for item in batch)
+        if not is_deferred:
+            self._wake_up.notify()
+
+    def _may_defer(self, queue: ClaimedQueue) -> bool:
+        """Return whether the release of a queue can wait for the next tick."""
+        return (
+            self._has_just_released
+            and queue in self._deferrable
+            and queue.finished == len(queue.deliveries)
+            and queue.subscriber not in self._with_dependents
+            and self._stop_at == math.inf
+        )
 
     def _report(self, error: BaseException) -> None:
         now = time.monotonic()
