@@ -42,10 +42,12 @@ class ReplannedSql(Generic[RowT]):
 
     def __init__(self, ctes: str, tables: Mapping[str, sa.Table]) -> None:
         self._tables = {name: table for name, table in tables.items() if name in ctes}
-        self._text = _STATEMENT.format(
+        text = _STATEMENT.format(
             sizes=", ".join(_SIZE.format(table=name) for name in self._tables),
             ctes=ctes.replace("{has_current_plan}", _HAS_CURRENT_PLAN),
         )
+        # psycopg parses a statement on every call if it has more than 4096 bytes.
+        self._text = " ".join(text.split())
         self._plan = self._new_plan("0" * len(self._tables))
 
     def fetch(self, connection: sa.Connection, parameters: Mapping[str, object]) -> list[RowT]:
@@ -59,5 +61,5 @@ class ReplannedSql(Generic[RowT]):
 
     def _new_plan(self, sizes: str) -> _Plan:
         # Never an earlier text, which the server may have planned again for other sizes.
-        text = f"{self._text}/* plan {secrets.token_hex(4)} */"
+        text = f"{self._text} /* plan {secrets.token_hex(4)} */"
         return _Plan(sizes, Sql(text, other_tables=self._tables))

@@ -38,6 +38,13 @@ def pooled_url(direct, tmp_path):
         yield sa.make_url(pool.url).set(database=url.database)
 
 
+def pooled_app(engine, direct, *, durable):
+    metadata = sa.MetaData()
+    app = an_app(engine, metadata=metadata, durable=durable)
+    metadata.create_all(direct)
+    return app
+
+
 @pytest.mark.parametrize("driver", ["", "+psycopg_async", "+asyncpg", "+psycopg2", "+pg8000"])
 def test_commands_can_be_repeated_through_pgbouncer(direct, pooled_url, driver, capsys):
     url = pooled_url.set(drivername=f"postgresql{driver}")
@@ -55,7 +62,8 @@ def test_commands_can_be_repeated_through_pgbouncer(direct, pooled_url, driver, 
     assert column(pooled, "SELECT name FROM pg_prepared_statements") == []
 
 
-def test_an_asyncpg_application_delivers_with_the_documented_settings(pooled_url):
+@pytest.mark.parametrize("durable", [False, True])
+def test_an_asyncpg_application_delivers_with_the_documented_settings(direct, pooled_url, durable):
     engine = create_async_engine(
         pooled_url.set(drivername="postgresql+asyncpg"),
         connect_args={
@@ -64,7 +72,8 @@ def test_an_asyncpg_application_delivers_with_the_documented_settings(pooled_url
             "prepared_statement_name_func": lambda: "",
         },
     )
-    app, handled = an_app(engine), []
+    app = pooled_app(engine, direct, durable=durable)
+    handled = []
     app.subscriber("record", event_type=Paid)(lambda event: handled.append(event.cents))
 
     async def pay():
@@ -77,3 +86,24 @@ def test_an_asyncpg_application_delivers_with_the_documented_settings(pooled_url
     asyncio.run(pay())
 
     assert sorted(handled) == list(range(10))
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "pg8000"])
+def test_durable_subscribers_leave_no_state_in_the_pooled_sessions(direct, pooled_url, driver):
+    engine = sa.create_engine(
+        pooled_url.set(drivername=f"postgresql+{driver}"),
+        connect_args={"prepare_threshold": None} if driver == "psycopg" else {},
+        poolclass=sa.NullPool,
+    )
+    app = pooled_app(engine, direct, durable=True)
+    handled = []
+    app.subscriber("record", event_type=Paid)(lambda event: handled.append(event.cents))
+
+    with app:
+        for number in range(10):
+            with app.session() as session, session.begin():
+                session.add(Order(id=number).pay(number))
+        assert app.wait_until_idle()
+
+    assert sorted(handled) == list(range(10))
+    assert column(engine, "SHOW enable_seqscan") == ["on"]

@@ -4,8 +4,10 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
+from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from tests.adapters.durable.service import HOUR, TABLES, Base, an_app
+from tests.adapters.durable.store_steps import SHIP, claim, events, finish
 from tests.databases import own_database
 
 
@@ -57,3 +59,36 @@ def transactions(new_engine):
 @pytest.fixture
 def app(new_engine):
     return an_app(new_engine())
+
+
+@pytest.fixture
+def engine(new_engine):
+    engine = make_sqlite_safe(new_engine())
+    # The store copies the engine, and a copy sees later listeners only if there was one before.
+    sa.event.listen(engine, "before_cursor_execute", lambda *_: None)
+    return engine
+
+
+@pytest.fixture
+def new_store():
+    """Create the store of a process, with the subscriber ``ship``."""
+
+    def create(engine):
+        transactions = DeliveryTransactions(engine, TABLES, HOUR)
+        stack.callback(transactions.close)
+        store = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", HOUR)
+        store.register([SHIP])
+        return store
+
+    with contextlib.ExitStack() as stack:
+        yield create
+
+
+@pytest.fixture
+def warm_store(new_store, engine):
+    """A store that has read the subscriptions and the table sizes, as single statements need."""
+    store = new_store(engine)
+    for label in ("w1", "w2"):
+        store.store(events(label))
+        finish(store, claim(store))
+    return store

@@ -26,11 +26,12 @@ def events(labels, **fields):
     ]
 
 
-def claim(store, subscriber="ship", *, limit=1000, depends_on=(), event_type="step"):
-    request = ClaimRequest(
-        subscriber=subscriber, dependencies={event_type: depends_on}, limit=limit
-    )
-    return store.claim([request])[0].queues
+def request_for(subscriber="ship", *, limit=1000, depends_on=(), event_type="step"):
+    return ClaimRequest(subscriber=subscriber, dependencies={event_type: depends_on}, limit=limit)
+
+
+def claim(store, subscriber="ship", **options):
+    return store.claim([request_for(subscriber, **options)])[0].queues
 
 
 def labels(queues):

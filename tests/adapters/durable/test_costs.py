@@ -1,20 +1,34 @@
-"""The cost of an operation does not grow with unrelated rows."""
+"""Statement counts, and costs that must not grow with unrelated rows."""
 
 import attrs
 import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,
     TABLES,
+    Step,
+    an_app,
     on_every_database,
     on_postgresql,
     pass_time,
+    publish,
     rows,
 )
-from tests.adapters.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
+from tests.adapters.durable.store_steps import (
+    MAIL,
+    SHIP,
+    claim,
+    events,
+    finish,
+    labels,
+    request_for,
+)
 from tests.adapters.durable.workflow import Parcel
+from tests.adapters.sqlalchemy.statements import statements_of
+from tests.benchmarks.whole_path.proxy import CountingProxy, PostgresqlParser
 
 COPY_TIMER = """
 INSERT INTO durable_timer (owner_key, name, outbox, kind, message_id, aggregate_type, aggregate_id,
@@ -72,3 +86,102 @@ def test_one_claim_postpones_many_queues_that_wait_for_a_dependency(transactions
     assert list(map(labels, claims)) == ["", "z1"]
     finish(store, running)
     assert len(claim(store, "mail", depends_on=["ship"])) == 5
+
+
+def count_statements(engine, step):
+    """Return the usual count. A call may also renew a plan, or look for suspended sessions."""
+    counts = []
+    for number in range(1, 6):
+        with statements_of(engine) as statements:
+            step(number)
+        counts.append(len(statements))
+    return min(counts)
+
+
+@on_every_database
+def test_statements_for_an_event_that_is_claimed_on_insert(warm_store, engine):
+    def handle(number):
+        (queue,) = warm_store.store_and_claim(events(f"a{number}"), [request_for()]).queues
+        finish(warm_store, [queue])
+        assert queue.is_drained
+
+    expected = {"postgresql": 3, "mysql": 23, "sqlite": 14}
+    assert count_statements(engine, handle) == expected[engine.dialect.name]
+
+
+@on_every_database
+def test_statements_for_a_batch_that_is_claimed_later(warm_store, engine):
+    def store_claim_and_release(number):
+        warm_store.store(events(f"a{number} b{number} c{number}"))
+        queues = claim(warm_store)
+        assert len(queues) == 3
+        warm_store.release(queues)
+
+    expected = {"postgresql": 3, "mysql": 27, "sqlite": 18}
+    assert count_statements(engine, store_claim_and_release) == expected[engine.dialect.name]
+
+
+@on_every_database
+def test_statements_for_an_idle_poll_of_30_subscribers(warm_store, engine):
+    names = [f"subscriber {number}" for number in range(30)]
+    warm_store.register([attrs.evolve(SHIP, subscriber=name) for name in names])
+    requests = [request_for(name) for name in names]
+
+    count = count_statements(engine, lambda _: warm_store.claim(requests))
+
+    assert count == {"postgresql": 1, "mysql": 6, "sqlite": 3}[engine.dialect.name]
+
+
+@on_postgresql
+@pytest.mark.parametrize(
+    ("driver", "expected"),
+    # psycopg2 resets the isolation level on the server when it leaves autocommit.
+    [("psycopg", 3), ("asyncpg", 3), ("psycopg2", 6)],
+)
+def test_round_trips_to_store_complete_and_release(
+    new_store, database, driver, expected, monkeypatch
+):
+    monkeypatch.setenv("PGSSLMODE", "disable")  # the proxy reads the requests
+    monkeypatch.setenv("PGGSSENCMODE", "disable")
+    url = database.url.set(drivername=f"postgresql+{driver}")
+    round_trips = []
+    with CountingProxy((url.host, url.port), new_parser=PostgresqlParser) as proxy:
+        store = new_store(sa.create_engine(url.set(host="127.0.0.1", port=proxy.port)))
+        for number in range(1, 9):
+            before = proxy.counts()["round_trips"]
+            (queue,) = store.store_and_claim(events(f"a{number}"), [request_for()]).queues
+            finish(store, [queue])
+            round_trips.append(proxy.counts()["round_trips"] - before)
+
+    assert min(round_trips) == expected
+
+
+@on_postgresql
+def test_statements_of_an_application_for_a_lone_event(engine, database):
+    app = an_app(engine, {"outbox.poll-interval": "1h"})
+    app.subscriber("ship", event_type=Step)(lambda event: None)
+    unfinished = (
+        "SELECT 1 FROM outbox_message WHERE status <> 'SENT' UNION SELECT 1 FROM durable_queue"
+    )
+
+    def handle(number):
+        publish(app, f"a{number}")
+        eventually(lambda: not rows(database, unfinished))
+
+    with app:
+        # Insert into the outbox, store and claim, mark as sent, complete, release.
+        eventually(lambda: count_statements(engine, handle) == 5)
+
+
+@on_every_database
+def test_a_claim_ends_at_the_byte_limit(new_store, engine, monkeypatch):
+    for module in ("claims", "single_statements"):
+        monkeypatch.setattr(f"pragmatic_ddd_sqlalchemy.durable.{module}.MAX_CLAIM_BYTES", 1000)
+    store = new_store(engine)
+    store.store(events("a1", payload=f'"{"x" * 5000}"'.encode()))
+    store.store(events("a2 a3 a4", payload=f'"{"é" * 300}"'.encode()))
+
+    for expected in ("a1", "a2 a3", "a4"):
+        queues = claim(store)
+        assert labels(queues) == expected
+        finish(store, queues)

@@ -355,6 +355,7 @@ def test_a_delay_does_not_count_as_backlog_age_even_for_a_dependent(store, datab
     assert [one.name for one in store.backlogs() if one.oldest_pending_age] == ["ship"]
 
 
+@on_every_database
 def test_a_delivery_whose_commit_was_lost_in_a_failover_is_repeated(store):
     store.store(events("a1"))
     (queue,) = claim(store)

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 import attrs
 
-from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd.ports.timers import TimerChange, TimerKind
 from tests.model.durable.database import Database, message_id_for
@@ -126,10 +125,8 @@ class Simulation:
 
     def _receive(self, worker: Worker, events: Sequence[Event]) -> None:
         self._log(f"{worker.name} stores {', '.join(map(str, events))}")
-        process = worker.process
-        process.store.store([ReceivedEvent(message=process.encode(event)) for event in events])
-        for event in events:
-            self._reference.store(event)
+        idle_subscribers = self._random.sample(list(SUBSCRIBERS), self._random.randint(0, 2))
+        worker.store(events, idle_subscribers, limit=self._random.choice([1, _LARGE_LIMIT]))
 
     def _new_published_event(self) -> Event:
         choose = self._random.choice

@@ -11,8 +11,9 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from pragmatic_ddd.errors import ClaimLostError
+from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import ClaimedQueue, ClaimRequest
-from tests.model.durable.reference import SUBSCRIBERS, Delivery, Reference
+from tests.model.durable.reference import SUBSCRIBERS, Delivery, Event, Reference
 from tests.model.durable.system import HOUR, Process
 
 _MAX_POLLS = 200
@@ -64,6 +65,25 @@ class Worker:
             limit=limit,
             held=[claim.queue for claim in self.claims],
         )
+
+    def store(self, events: Sequence[Event], idle_subscribers: Sequence[str], limit: int) -> None:
+        """Store events, and claim on insert for some subscribers."""
+        received = [ReceivedEvent(message=self.process.encode(event)) for event in events]
+        requests = [self.request(name, limit) for name in idle_subscribers]
+        stored = self.process.store.store_and_claim(received, requests)
+        earlier = set(self.reference.deliveries)
+        for event in events:
+            self.reference.store(event)
+        for queue in stored.queues:
+            self._accept(queue)
+        for name in SUBSCRIBERS:
+            queues = [queue for queue in stored.queues if queue.subscriber == name]
+            claimed = sum(len(queue.deliveries) for queue in queues)
+            assert claimed <= (limit if name in idle_subscribers else 0)
+            if name in stored.supplied:
+                added = [subscriber for subscriber, _ in self.reference.deliveries.keys() - earlier]
+                assert claimed == added.count(name), "a new event would wait for the next poll"
+        self.claims.sort(key=str)
 
     def claim(self, subscribers: Sequence[str], limit: int) -> None:
         """Poll for as long as the store reports more work, as the scheduler does."""
@@ -141,7 +161,14 @@ class Worker:
         for claim in filter(self.holds, claims):
             self._record_progress(claim)
             del self.reference.leases[claim.number]
+            if claim.queue.is_drained:
+                self._assert_drained(claim)
         self.claims = [claim for claim in self.claims if claim not in claims]
+
+    def _assert_drained(self, claim: HeldClaim) -> None:
+        waiting = {delivery.queue for delivery in self.reference.unfinished()}
+        for delivery in self._deliveries(claim, claim.events):
+            assert delivery.queue not in waiting, "the next event would wait for the next poll"
 
     def _record_progress(self, claim: HeldClaim) -> None:
         queue = claim.queue

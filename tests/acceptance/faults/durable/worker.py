@@ -194,13 +194,23 @@ class Worker:
             if any(one.queues for one in claims):
                 fire("after_claim")
 
+        def after_store(stored, *_: object) -> None:
+            fire("after_store_commit")
+            after_claim([stored])
+
         def before_ack(*_: object) -> None:
             if self.trap is not None and self.trap.point == "before_ack":
                 time.sleep(0.3)  # so that the redelivery finds finished deliveries
             fire("before_ack")
 
         _wrap(Appender, "append", after=lambda *_: fire("before_store_commit"))
-        _wrap(store, "store", after=lambda *_: fire("after_store_commit"))
+        if hasattr(store, "store_and_claim"):
+            _wrap(store, "store_and_claim", after=after_store)
+        else:  # release 0.3.0
+            _wrap(store, "store", after=lambda *_: fire("after_store_commit"))
+        if self.trap is not None and self.trap.point == "before_store_commit":
+            # Only a transaction has this point: the server commits a single statement by itself.
+            store._store_in_one_statement = lambda *_: None
         _wrap(Intake, "store", before=lambda *_: fire("before_store"), after=before_ack)
         _wrap(store, "claim", after=after_claim)
         _wrap(store, "release", before=lambda *_: fire("before_release"))
