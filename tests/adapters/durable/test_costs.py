@@ -1,5 +1,7 @@
 """Statement counts, and costs that must not grow with unrelated rows."""
 
+import itertools
+
 import attrs
 import pytest
 import sqlalchemy as sa
@@ -14,7 +16,6 @@ from tests.adapters.durable.service import (
     on_every_database,
     on_postgresql,
     pass_time,
-    publish,
     rows,
 )
 from tests.adapters.durable.store_steps import (
@@ -160,17 +161,21 @@ def test_round_trips_to_store_complete_and_release(
 def test_statements_of_an_application_for_a_lone_event(engine, database):
     app = an_app(engine, {"outbox.poll-interval": "1h"})
     app.subscriber("ship", event_type=Step)(lambda event: None)
+    parcel_ids = itertools.count(1)
     unfinished = (
         "SELECT 1 FROM outbox_message WHERE status <> 'SENT' UNION SELECT 1 FROM durable_queue"
     )
 
     def handle(number):
-        publish(app, f"a{number}")
+        with app.session() as session, session.begin():
+            parcel = Parcel(id=next(parcel_ids))
+            parcel.collect_event(Step(aggregate_id=parcel.id, label=str(number)))
+            session.add(parcel)
         eventually(lambda: not rows(database, unfinished))
 
     with app:
-        # Insert into the outbox, store and claim, mark as sent, complete, release.
-        eventually(lambda: count_statements(engine, handle) == 5)
+        # Insert the parcel and its event, store and claim, mark as sent, complete, release.
+        eventually(lambda: count_statements(engine, handle) == 6)
 
 
 @on_every_database

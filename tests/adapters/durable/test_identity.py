@@ -204,12 +204,14 @@ def test_without_a_broker_a_resent_event_does_not_follow_a_later_one(app, new_en
     with app:
         change_parcel(app, 1, "overtaken")
         change_parcel(app, 2, "in order")
+    released_at = dt.datetime.now(dt.UTC)
     handled = []
     release = an_app(new_engine())
     release.subscriber("index", event_type=Step)(lambda event: handled.append(event.label))
     with release:
         change_parcel(release, 1, "later")
-        release.operations.resend(since=dt.datetime.now(dt.UTC) - HOUR)
+        # Only the earlier events, so that the group has stored none of the copies.
+        release.operations.resend(since=released_at - HOUR, until=released_at)
         idle(release)
 
     assert handled == ["later", "in order"]

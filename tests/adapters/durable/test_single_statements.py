@@ -88,6 +88,7 @@ def test_a_claim_sees_an_attempt_that_was_used_after_its_snapshot(
         pass_time(database)
 
     warm_store.store(events("a1"))
+    pass_time(database)
 
     (claimed,) = race(lambda: claim(warm_store), fail_elsewhere)
 
