@@ -1,11 +1,14 @@
 """The library's outbox store, wrapped with failpoints around every step.
 
-    <verb>.before ──▶ statements (claim.locked between two) ──▶ <verb>.uncommitted
+    <verb>.before ──▶ statements (claim.locked once rows are locked) ──▶ <verb>.uncommitted
                               COMMIT ──▶ <verb>.committed ──▶ <verb>.after
 
 Verbs: ``insert``, ``claim``, ``mark``, ``release``, ``retry``, ``dead``, ``replay``, ``skip``,
 ``tidy``, ``purge``. A transaction of the application passes ``commit.uncommitted`` and
 ``commit.committed``; the insert is part of it.
+
+On PostgreSQL, a result is normally one autocommitted statement, which does not pass
+``<verb>.uncommitted``. A process with a trap there gets an engine that requires transactions.
 """
 
 import datetime as dt
@@ -27,10 +30,33 @@ from pragmatic_ddd.ports.outbox_message import (
     StoredMessage,
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.connections.engine import reads_only
+from pragmatic_ddd_sqlalchemy.dialects.dialect import Locked
+from pragmatic_ddd_sqlalchemy.store.claims import Claimer
 from tests.acceptance.faults.diary import Diary
 from tests.acceptance.faults.failpoints import Failpoints
 
 _OF_THE_APPLICATION = "commit"
+_RESULT_VERBS = ("mark", "release", "retry", "dead")
+
+
+@attrs.define(eq=False)
+class _WatchedClaimer(Claimer):
+    """Passes ``claim.locked`` between locking at least one row and updating it."""
+
+    failpoints: Failpoints = attrs.field(kw_only=True)
+
+    def _take(
+        self,
+        connection: sa.Connection,
+        locked: Locked,
+        started: float,
+        lease_seconds: float,
+        confirmed: str,
+    ) -> list[ClaimedMessage]:
+        if locked.rows:
+            self.failpoints.fire("claim.locked")
+        return super()._take(connection, locked, started, lease_seconds, confirmed)
 
 
 @attrs.define(eq=False)
@@ -53,12 +79,26 @@ class WatchedStore(SqlAlchemyOutboxStore):
 
         def watched_commit(connection: Any) -> None:  # noqa: ANN401  # the driver's
             verb = getattr(self._now, "verb", _OF_THE_APPLICATION)
-            self.failpoints.fire(f"{verb}.uncommitted")
+            if vars(self._now).pop("is_read_only", False):
+                verb = "read"  # such as the query with which tidy looks for work
+            # PyMySQL has a method of this name, and sqlite3 a number.
+            in_transaction = getattr(connection, "autocommit", False) is not True
+            if in_transaction:
+                self.failpoints.fire(f"{verb}.uncommitted")
             do_commit(connection)
-            self.failpoints.fire(f"{verb}.committed")
+            if in_transaction or verb in _RESULT_VERBS:  # other autocommitted statements only read
+                self.failpoints.fire(f"{verb}.committed")
 
         dialect.do_commit = watched_commit  # type: ignore[method-assign,assignment]
-        sa.event.listen(self.engine, "before_cursor_execute", self._before_statement)
+        sa.event.listen(self.engine, "commit", self._before_commit)
+        claimer = self._claimer
+        self._claimer = _WatchedClaimer(
+            claimer.dialect, claimer.transactions, claimer.outages, failpoints=self.failpoints
+        )
+        trap = self.failpoints.trap
+        if trap is not None and trap.point in [f"{verb}.uncommitted" for verb in _RESULT_VERBS]:
+            # The store does not autocommit on an engine with a begin listener.
+            sa.event.listen(self.engine, "begin", lambda _: None)
 
     def store_in(
         self,
@@ -139,7 +179,7 @@ class WatchedStore(SqlAlchemyOutboxStore):
 
     @contextmanager
     def _doing(self, verb: str) -> Iterator[None]:
-        self._now.verb, self._now.statements = verb, 0
+        self._now.verb = verb
         try:
             self.failpoints.fire(f"{verb}.before")
             yield
@@ -153,8 +193,5 @@ class WatchedStore(SqlAlchemyOutboxStore):
             self.diary.claimed(ids, min(one.deadline for one in claimed))
         return claimed
 
-    def _before_statement(self, _: object, __: object, statement: str, *___: object) -> None:
-        if getattr(self._now, "verb", "") == "claim" and not statement.startswith("BEGIN"):
-            self._now.statements += 1
-            if self._now.statements == 2:
-                self.failpoints.fire("claim.locked")
+    def _before_commit(self, connection: sa.Connection) -> None:
+        self._now.is_read_only = reads_only(connection)

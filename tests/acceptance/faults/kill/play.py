@@ -112,9 +112,13 @@ class Play:
         self.behave(self.failpoint.scenario.conduct)
         self.crew.start("consumer", Consumer(stage=self.stage, applied=self._applied))
         is_relay = self.failpoint.role == RELAY
-        self.start_relay(trap if is_relay else None)
         scenario = self.failpoint.scenario
+        if not scenario.starts_with_backlog:
+            self.start_relay(trap if is_relay else None)
         self.start_writer(scenario.transactions, None if is_relay else trap)
+        if scenario.starts_with_backlog:
+            self.writer.wait(PATIENCE_SECONDS)
+            self.start_relay(trap if is_relay else None)
         if scenario.stops_relay:
             wait_for(
                 lambda: bool(copies(self.stage.journal)) or self.relay.has_ended(),

@@ -26,6 +26,7 @@ class Scenario:
         waits: Whether the writer waits until its eager publisher is idle before it shuts it down.
         spacing_seconds: Pause of the writer between two transactions.
         stops_relay: Whether the relay gets a SIGTERM while it has a batch in hand.
+        starts_with_backlog: Whether the relay starts only after the writer has exited.
     """
 
     eager: bool
@@ -36,6 +37,7 @@ class Scenario:
     waits: bool = True
     spacing_seconds: float = 0.0
     stops_relay: bool = False
+    starts_with_backlog: bool = False
 
     def changes(self, transactions: int) -> list[Sequence[str]]:
         return [self.pattern[number % len(self.pattern)] for number in range(transactions)]
@@ -51,4 +53,6 @@ EAGER_CUT_SHORT = Scenario(eager=True, conduct=Conduct(delay_seconds=0.1), waits
 RELAYED = Scenario(eager=False, transactions=8)
 RELAY_REFUSED = Scenario(eager=False, transactions=8, pattern=_REFUSED)
 RELAY_REJECTED = Scenario(eager=False, transactions=8, pattern=_REJECTED)
+# Rescheduling writes only while rows are due, so the backlog outlasts the 20 full rounds before it.
+RELAY_BACKLOG = Scenario(eager=False, transactions=60, starts_with_backlog=True)
 RELAY_CUT_SHORT = Scenario(eager=False, conduct=Conduct(delay_seconds=0.02), stops_relay=True)
