@@ -131,7 +131,7 @@ class Statements(Generic[T]):
         release: Fenced.
         count_attempt: Fenced. Adds one attempt.
         retry_later: Fenced. The delay is capped at ``horizon``.
-        mark_failed: Fenced.
+        mark_failed: Fenced. The first step of ``dead_letter``.
         find_reschedulable: Locks nothing. Returns an id or NULL each for rows that are ``due``,
             ``beyond_horizon`` and ``future_dated``; see the next statements.
         lock_blocked: Selects, among the first ``limit`` due rows, those that a FAILED row blocks.
@@ -317,8 +317,17 @@ class IOutboxDialect(Protocol):
         """
 
     @abstractmethod
-    def park_successors(self, connection: sa.Connection, ids: Sequence[int]) -> None:
-        """Postpone the rows that the given FAILED rows block. Locked rows are skipped."""
+    def dead_letter(self, connection: sa.Connection, failures: Sequence[dict[str, Any]]) -> int:
+        """Mark rows FAILED, fenced by claim token, and park the unlocked rows that they block.
+
+        Args:
+            connection: Needs an open transaction, except for one batch on PostgreSQL, which takes
+                a single statement.
+            failures: The ``id``, ``claim_token``, ``error`` and ``counted`` of each row.
+
+        Returns:
+            The number of rows whose claim was still valid.
+        """
 
 
 def insert_parameters(

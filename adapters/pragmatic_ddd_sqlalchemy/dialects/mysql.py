@@ -558,12 +558,18 @@ class MySqlDialect:
             rows += self._read.execute(connection, {"batch": as_json(large)}).all()
         return rows
 
-    def park_successors(self, connection: sa.Connection, ids: Sequence[int]) -> None:
+    def dead_letter(self, connection: sa.Connection, failures: Sequence[dict[str, Any]]) -> int:
+        changed = sum(
+            self.statements.mark_failed.execute(connection, {"batch": batch}).rowcount
+            for batch in batches(failures)
+        )
+        ids = [failure["id"] for failure in failures]
         successors = (
             self._lock_successors.execute(connection, {"batch": as_json(ids)}).scalars().all()
         )
         if successors:
             self.statements.park.execute(connection, {"batch": as_json(sorted(successors))})
+        return changed
 
 
 def is_mariadb(dialect: sa.Dialect) -> bool:

@@ -23,7 +23,7 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     reservation_parameters,
 )
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
-from pragmatic_ddd_sqlalchemy.rows import Row, as_json
+from pragmatic_ddd_sqlalchemy.rows import Row, batches
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 # Shared SQL fragments. A fragment may refer to the ones after it.
@@ -398,17 +398,21 @@ RETURNING {claimed_columns},
     date_part('epoch', statement_timestamp()) - date_part('epoch', o.created_at) AS age
 """
 
-_PARK_SUCCESSORS = """
-WITH tail AS MATERIALIZED (
-    SELECT o.id FROM {outbox} AS f
+# No row is updated twice: the failed rows had a claim token, and the parked rows have none.
+_DEAD_LETTER = """
+WITH failed AS (
+    {mark_failed} RETURNING o.id, o.aggregate_type, o.aggregate_id
+), tail AS MATERIALIZED (
+    SELECT o.id FROM failed AS f
     JOIN {outbox} AS o ON o.aggregate_type = f.aggregate_type
         AND o.aggregate_id = f.aggregate_id AND o.id > f.id
-    WHERE f.id = ANY (ARRAY({ids})) AND f.status = 'FAILED'
-        AND o.status NOT IN ('SENT', 'SKIPPED') AND {waits}
+    WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits}
     FOR UPDATE OF o SKIP LOCKED
+), parked AS (
+    UPDATE {outbox} AS o SET due_at = {parked_until}
+    WHERE o.id = ANY (ARRAY(SELECT tail.id FROM tail))
 )
-UPDATE {outbox} AS o SET due_at = {parked_until}
-WHERE o.id = ANY (ARRAY(SELECT tail.id FROM tail))
+SELECT count(*) FROM failed
 """
 
 
@@ -469,7 +473,7 @@ class PostgreSqlDialect:
     _insert: _PostgreSqlInsert
     _insert_unconfirmed: _PostgreSqlInsert
     _take: Sql
-    _park_successors: Sql
+    _dead_letter: Sql
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
@@ -482,7 +486,7 @@ class PostgreSqlDialect:
             lock_due_from=render(_LOCK_DUE_FROM, names),
             find_due=render(_FIND_DUE, names),
             take=render(_TAKE, names),
-            park_successors=render(_PARK_SUCCESSORS, names),
+            dead_letter=render(_DEAD_LETTER, {"mark_failed": STATEMENTS.mark_failed} | names),
         )
 
     def supports(self, dialect: sa.Dialect) -> bool:
@@ -518,5 +522,8 @@ class PostgreSqlDialect:
         }
         return self._take.execute(connection, parameters).all()
 
-    def park_successors(self, connection: sa.Connection, ids: Sequence[int]) -> None:
-        self._park_successors.execute(connection, {"batch": as_json(ids)})
+    def dead_letter(self, connection: sa.Connection, failures: Sequence[dict[str, Any]]) -> int:
+        return sum(
+            self._dead_letter.execute(connection, {"batch": batch}).scalar_one()
+            for batch in batches(failures)
+        )

@@ -23,7 +23,7 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     render_all,
 )
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
-from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json
+from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
 
 NEEDS_SERVER = (
     "change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite: set outbox.mode to relay"
@@ -414,5 +414,11 @@ class SqliteDialect:
         }
         return self._take.execute(connection, parameters).all()
 
-    def park_successors(self, connection: sa.Connection, ids: Sequence[int]) -> None:
+    def dead_letter(self, connection: sa.Connection, failures: Sequence[dict[str, Any]]) -> int:
+        changed = sum(
+            self.statements.mark_failed.execute(connection, {"batch": batch}).rowcount
+            for batch in batches(failures)
+        )
+        ids = [failure["id"] for failure in failures]
         self._park_successors.execute(connection, {"batch": as_json(ids)})
+        return changed

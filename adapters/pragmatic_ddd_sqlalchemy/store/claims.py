@@ -33,7 +33,6 @@ import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter, itemgetter
-from typing import Any
 
 import attrs
 import sqlalchemy as sa
@@ -49,7 +48,7 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     aggregates_json,
 )
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
-from pragmatic_ddd_sqlalchemy.rows import NO_TOKEN, as_json, batches, claimed_of, truncated
+from pragmatic_ddd_sqlalchemy.rows import NO_TOKEN, as_json, claimed_of, truncated
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
@@ -293,7 +292,7 @@ class Claimer:
             }
             for row_id, error in sorted(unreadable.items())
         ]
-        dead_letter(connection, self.dialect, failed)
+        self.dialect.dead_letter(connection, failed)
         for row_id, error in unreadable.items():
             aggregate = locked.aggregates[aggregate_indexes[row_id]]
             _logger.error(
@@ -320,27 +319,6 @@ class Claimer:
         moves = [{"id": row_id, "due_at": str(due_at)} for row_id, due_at in stragglers]
         if moves:
             statements.move_due.execute(connection, {"batch": as_json(moves)})
-
-
-def dead_letter(
-    connection: sa.Connection, dialect: IOutboxDialect, failures: Sequence[dict[str, Any]]
-) -> int:
-    """Mark rows FAILED, fenced by claim token, and park the later rows of their aggregates.
-
-    Args:
-        connection: A connection with an open transaction.
-        dialect: The SQL for the table.
-        failures: The ``id``, ``claim_token``, ``error`` and ``counted`` of each row.
-
-    Returns:
-        The number of rows whose claim was still valid.
-    """
-    changed = sum(
-        dialect.statements.mark_failed.execute(connection, {"batch": batch}).rowcount
-        for batch in batches(failures)
-    )
-    dialect.park_successors(connection, [failure["id"] for failure in failures])
-    return changed
 
 
 def _lock(

@@ -56,7 +56,7 @@ from pragmatic_ddd_sqlalchemy.rows import (
 )
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, CdcRows
-from pragmatic_ddd_sqlalchemy.store.claims import Claimer, dead_letter
+from pragmatic_ddd_sqlalchemy.store.claims import Claimer
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.listener import Listener, check_can_listen
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
@@ -322,10 +322,10 @@ class SqlAlchemyOutboxStore:
         if not failed:
             return 0
         failures = [failure_of(one) for one in failed]
-        with self._claimer.outages.watching():
-            return self._store_transactions.write(
-                lambda connection: dead_letter(connection, self._dialect, failures)
-            )
+        return self._write_results(
+            lambda connection: self._dialect.dead_letter(connection, failures),
+            batch_count=len(list(batches(failures))),
+        )
 
     def tidy(self) -> int:
         return self._maintenance.reschedule()
@@ -453,13 +453,17 @@ class SqlAlchemyOutboxStore:
         if not batch:
             return 0
         parts = [{"batch": part, **(parameters or {})} for part in batches(batch)]
-        transactions = self._store_transactions
 
         def update(connection: sa.Connection) -> int:
             return sum(statement.execute(connection, part).rowcount for part in parts)
 
+        return self._write_results(update, batch_count=len(parts))
+
+    def _write_results(self, update: Callable[[sa.Connection], int], *, batch_count: int) -> int:
+        """Run ``update`` atomically. On PostgreSQL, it must execute one statement per batch."""
+        transactions = self._store_transactions
         with self._claimer.outages.watching():
-            if len(parts) > 1:
+            if batch_count > 1:
                 return transactions.write(update)
             return transactions.single(update, otherwise=transactions.write)
 

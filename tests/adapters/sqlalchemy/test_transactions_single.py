@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
+from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests.databases import outbox_database, postgresql_engine
 from tests.services.disposable import disposable
@@ -78,6 +78,29 @@ def setting_in_single(store, name):
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg_async", "psycopg2", "asyncpg"])
 def test_one_statement_marks_rows_and_commits(outbox, new_store, results, driver):
     assert statuses_while_marking(outbox, new_store(driver), results) == ["SENT"]
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
+def test_one_statement_dead_letters_a_row_and_parks_its_successors(outbox, new_store, driver):
+    outbox.store().store([a_message(of="order", version=version) for version in (1, 2, 3)])
+    store = new_store(driver)
+    claimed = outbox.store().claim_pending(batch_size=1, lease=A_MINUTE)
+    columns = outbox.table.c
+    parked = sa.select(sa.func.count()).where(
+        columns.status == "PENDING", columns.due_at > sa.func.now()
+    )
+    parked_counts = []
+
+    @sa.event.listens_for(store.engine, "after_cursor_execute")
+    def count_parked(*_):
+        with outbox.engine.connect() as observer:
+            parked_counts.append(observer.scalar(parked))
+
+    store.next_due_in()  # a new connection runs set-up statements
+    parked_counts.clear()
+    assert store.mark_failed(failed(*claimed)) == 1
+    assert parked_counts == [2]
+    assert outbox.store().backlog().failed == 1
 
 
 def test_pg8000_marks_rows_in_a_transaction(outbox, new_store, results):

@@ -204,5 +204,6 @@ def test_statistics_from_before_a_backlog_was_touched_cause_no_scan_on_postgresq
     assert costs.indexes["lock_due_from"] == {"due"}
     assert costs.most["lock_due_from"] < 3 * _BATCH
     assert costs.indexes["lock_purgeable"] == {"ended"}
-    for name in ("release", "retry_later", "mark_failed"):
+    assert costs.indexes["dead_letter"] == {PRIMARY, "unsent"}
+    for name in ("release", "retry_later"):
         assert costs.indexes[name] == {PRIMARY}, name

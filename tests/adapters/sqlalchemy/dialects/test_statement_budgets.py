@@ -55,7 +55,7 @@ _WITH_RETURNING = Budget(
 )
 _BUDGETS = {
     # On a server, each transaction of a relay or an eager publisher also sets its idle limit.
-    "postgresql": _WITH_RETURNING._replace(clean_round=4, troubled_round=9),
+    "postgresql": _WITH_RETURNING._replace(clean_round=4),
     # Locking and updating take two statements, and a bulk INSERT returns no rows.
     "mariadb": Budget(
         clean_round=6,

@@ -41,7 +41,9 @@ def mariadb() -> Iterator[OutboxDatabase]:
         yield database
 
 
-def _check_counts(database: OutboxDatabase, *, insert: int, claim: int, begin: int) -> None:
+def _check_counts(
+    database: OutboxDatabase, *, insert: int, claim: int, dead_letter: int, begin: int
+) -> None:
     database.store().backlog()  # a new connection checks its character set
     texts: dict[str, set[tuple[str, ...]]] = {}
     for size in (1, 7, 200):
@@ -72,7 +74,7 @@ def _check_counts(database: OutboxDatabase, *, insert: int, claim: int, begin: i
         settling: dict[str, tuple[int, Settle]] = {
             "retry_later": (1, lambda store, held: store.retry_later(failed(*held))),
             "release": (1, lambda store, held: store.release(held)),
-            "mark_failed": (2, lambda store, held: store.mark_failed(failed(*held))),
+            "mark_failed": (dead_letter, lambda store, held: store.mark_failed(failed(*held))),
             "mark_sent": (1, lambda store, held: store.mark_sent(delivered(*held))),
         }
         for verb, (expected, settle) in settling.items():
@@ -91,16 +93,16 @@ def _check_counts(database: OutboxDatabase, *, insert: int, claim: int, begin: i
 
 @pytest.mark.service("postgresql")
 def test_the_number_of_statements_is_constant_on_postgresql(postgresql: OutboxDatabase) -> None:
-    _check_counts(postgresql, insert=1, claim=2, begin=0)
+    _check_counts(postgresql, insert=1, claim=2, dead_letter=1, begin=0)
 
 
 def test_the_number_of_statements_is_constant_on_sqlite(sqlite: OutboxDatabase) -> None:
-    _check_counts(sqlite, insert=2, claim=2, begin=1)
+    _check_counts(sqlite, insert=2, claim=2, dead_letter=2, begin=1)
 
 
 @pytest.mark.service("mariadb")
 def test_the_number_of_statements_is_constant_on_mariadb(mariadb: OutboxDatabase) -> None:
-    _check_counts(mariadb, insert=3, claim=3, begin=1)
+    _check_counts(mariadb, insert=3, claim=3, dead_letter=2, begin=1)
 
 
 def _fill(database: OutboxDatabase, events: int = 3000) -> None:
