@@ -22,6 +22,7 @@ from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
 from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, limits_of
+from pragmatic_ddd_sqlalchemy.connections.local_settings import relies_on_transactions
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
@@ -50,7 +51,7 @@ _UNKNOWN_PREPARED_STATEMENT = "26000"
 
 
 class _TransactionRequiredError(Exception):
-    """The connection would not run a statement at READ COMMITTED without a transaction."""
+    """The connection would run a statement with other settings without a transaction."""
 
 
 @attrs.define
@@ -181,6 +182,7 @@ class StoreTransactions:
         init=False,
     )
     _requires_transactions: threading.Event = attrs.field(factory=threading.Event, init=False)
+    _has_checked_listeners: threading.Event = attrs.field(factory=threading.Event, init=False)
 
     def __attrs_post_init__(self) -> None:
         enable_failover(self.engine)
@@ -205,14 +207,9 @@ class StoreTransactions:
 
     @property
     def can_autocommit(self) -> bool:
-        """Whether a statement behaves the same without BEGIN and COMMIT, as far as is known.
-
-        A ``begin`` listener may use SET LOCAL to select the schema or the role, which has no effect
-        outside a transaction. ``event.contains`` cannot find it without knowing the function.
-        """
+        """Whether a statement behaves the same without BEGIN and COMMIT, as far as is known."""
         return (
             self.engine.dialect.driver in _AUTOCOMMIT_DRIVERS
-            and not self.engine.dispatch.begin
             and not self.engine.get_execution_options().get("postgresql_readonly")
             and not self._requires_transactions.is_set()
         )
@@ -236,7 +233,12 @@ class StoreTransactions:
             with self._connections.connect(engine) as connection:
                 self._check_server(connection)
                 self._check_not_autocommit(connection)
-                set_isolation_level(connection, "AUTOCOMMIT")
+                if self._has_checked_listeners.is_set():
+                    set_isolation_level(connection, "AUTOCOMMIT")
+                elif relies_on_transactions(connection, self.table):
+                    raise _TransactionRequiredError
+                else:
+                    self._has_checked_listeners.set()
                 check_character_set(connection)
                 if limits_of(connection).autocommit_isolation != self.dialect.isolation_level:
                     raise _TransactionRequiredError

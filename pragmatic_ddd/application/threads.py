@@ -234,33 +234,29 @@ class WakeUp:
 
     ``threading.Event`` is unsuitable because its lock is not reentrant. A signal handler that set
     the event while its thread held the lock would deadlock, as would a child forked at that
-    moment. ``SimpleQueue.put`` is reentrant.
+    moment. In CPython 3.11, ``SimpleQueue.get`` can block forever if its timeout is very short.
     """
 
-    _notifications: "SimpleQueue[None]" = attrs.field(factory=SimpleQueue, init=False)
+    _no_notification: threading.Lock = attrs.field(factory=threading.Lock, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.clear()
 
     def notify(self) -> None:
         """End the current sleep, or the next one if no thread is sleeping. Never blocks."""
-        if self._notifications.empty():
-            self._notifications.put(None)
+        with contextlib.suppress(RuntimeError):  # a notification is pending
+            self._no_notification.release()
 
     def clear(self) -> None:
-        """Discard pending notifications."""
-        try:
-            while True:
-                self._notifications.get_nowait()
-        except Empty:
-            return
+        """Discard a pending notification."""
+        self._no_notification.acquire(blocking=False)
 
     def sleep(self, seconds: float) -> bool:
         """Sleep for up to ``seconds`` and return whether a notification ended the sleep."""
         end = time.monotonic() + seconds
         while True:
             left = max(0.0, end - time.monotonic())
-            try:
-                self._notifications.get(timeout=min(left, _MAX_WAIT_SECONDS))
-            except Empty:
-                if left <= _MAX_WAIT_SECONDS:
-                    return False
-            else:
+            if self._no_notification.acquire(timeout=min(left, _MAX_WAIT_SECONDS)):
                 return True
+            if left <= _MAX_WAIT_SECONDS:
+                return False

@@ -28,6 +28,7 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import render
 from pragmatic_ddd_sqlalchemy.dialects.replanned_sql import ReplannedSql
 from pragmatic_ddd_sqlalchemy.durable.appending import Appender
 from pragmatic_ddd_sqlalchemy.durable.claims import QUEUES_PER_WORKER
+from pragmatic_ddd_sqlalchemy.durable.doubtful_claims import DoubtfulClaims
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue
 from pragmatic_ddd_sqlalchemy.durable.rows import ClaimRow, DeliveryReference, claimed_delivery
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group
@@ -88,6 +89,7 @@ class SingleStatements:
         self._group = group
         self._lease = lease
         self._appender = appender
+        self.in_doubt = DoubtfulClaims(tables.queues, lease)
         named_tables = {
             "{subscriptions}": tables.subscriptions,
             "{queues}": tables.queues,
@@ -147,7 +149,8 @@ class SingleStatements:
             "deliveries": as_json(rows.deliveries),
             "claim_token": rows.claim_token,
         }
-        found = self._store.fetch(connection, parameters)
+        with self.in_doubt.watching(rows.claim_token):
+            found = self._store.fetch(connection, parameters)
         if not found[0]["is_stored"]:
             return None
         return rows.result(row for row in found if row["queue_key"])
@@ -170,7 +173,8 @@ class SingleStatements:
             "claim_token": token,
             "lease": self._lease.total_seconds(),
         }
-        rows = self._claim.fetch(connection, parameters)
+        with self.in_doubt.watching(token):
+            rows = self._claim.fetch(connection, parameters)
         rows.sort(key=lambda row: (row["subscriber"], row["place"], row["seq"]))
         polled = Polled({}, [])
         for subscriber, grouped in itertools.groupby(rows, key=lambda row: row["subscriber"]):

@@ -268,6 +268,11 @@ class SqlAlchemyDeliveryStore:
             _set_deadlines(polled.claims.values(), deadline)
             return polled
 
+        def release_doubtful(connection: sa.Connection, group: Group) -> None:
+            self._queues.reschedule(connection, statements.in_doubt.lock(connection, group))
+
+        if statements.in_doubt:
+            self._write(release_doubtful)
         return self._transactions.single(claim)
 
     def _claim_in_transaction(

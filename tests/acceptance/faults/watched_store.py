@@ -97,8 +97,7 @@ class WatchedStore(SqlAlchemyOutboxStore):
         )
         trap = self.failpoints.trap
         if trap is not None and trap.point in [f"{verb}.uncommitted" for verb in _RESULT_VERBS]:
-            # The store does not autocommit on an engine with a begin listener.
-            sa.event.listen(self.engine, "begin", lambda _: None)
+            self._store_transactions._requires_transactions.set()
 
     def store_in(
         self,

@@ -1,10 +1,20 @@
 """A process claims a new event in the statement that stores it, if it can start it at once."""
 
+import contextvars
 import threading
 
 import attrs
 import pytest
 
+from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.application.durable.processing import DeliveryProcessor
+from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
+from pragmatic_ddd.application.durable.subscribers import (
+    DurableHandler,
+    DurableSubscriber,
+    ThreadWorkers,
+)
+from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
@@ -147,3 +157,57 @@ def test_no_event_of_this_process_waits_for_a_deferred_release(
             eventually(lambda label=expected: label in handled)
 
     assert rows(database, CLAIMED) == []
+
+
+def test_a_partly_claimed_queue_leaves_its_subscriber_more_to_claim(warm_store):
+    whole = warm_store.store_and_claim(events("a1"), [request_for(limit=1)])
+    partial = warm_store.store_and_claim(events("b1 b2"), [request_for(limit=1)])
+
+    assert whole.supplied == {"ship"}
+    assert not partial.supplied
+
+
+@pytest.fixture
+def scheduler(warm_store, monkeypatch):
+    """A scheduler whose rounds the test runs, and whose workers never start."""
+    monkeypatch.setattr(DeliveryScheduler, "is_alive", True)
+    monkeypatch.setattr(ThreadWorkers, "start", lambda *_: None)
+    subscriber = DurableSubscriber(
+        name="ship", handlers={"step": DurableHandler(call=lambda *_: False)}
+    )
+    processor = DeliveryProcessor(store=warm_store, serializer=None, metrics=NoMetrics())
+    scheduler = DeliveryScheduler(processor, [subscriber], DurableConfig(poll_interval=HOUR))
+    scheduler._round()
+    return scheduler
+
+
+def test_a_new_event_does_not_overtake_a_known_backlog(scheduler, warm_store, claimed_on_insert):
+    warm_store.store(events("a1"))
+    scheduler.wake(["ship"])
+
+    scheduler.submit(events("b1"))
+
+    assert not claimed_on_insert
+
+
+def test_a_release_is_not_deferred_once_the_queue_has_another_event(scheduler, claimed_on_insert):
+    scheduler.submit(events("a1"))
+    (queue,) = claimed_on_insert
+    queue.finished = 1
+    scheduler._has_just_released = True
+    assert scheduler._may_defer(queue)
+
+    scheduler.submit(events("a2"))
+
+    assert not scheduler._may_defer(queue)
+
+
+def test_a_worker_is_not_started_in_the_context_of_the_storing_thread(scheduler, monkeypatch):
+    tenant = contextvars.ContextVar("tenant", default=None)
+    tenant.set("a")
+    seen = []
+    monkeypatch.setattr(ThreadWorkers, "start", lambda *_: seen.append(tenant.get()))
+
+    scheduler.submit(events("a1"))
+
+    assert seen == [None]

@@ -7,6 +7,7 @@ import attrs
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
@@ -212,3 +213,32 @@ def test_the_statements_follow_a_schema_translation(new_store, new_engine, datab
 
     assert rows(database, f'SELECT status FROM "{schema}".durable_delivery') == [("DONE",)] * 2
     assert states(database) == []
+
+
+def test_a_delayed_event_behind_a_due_one_is_not_claimed(warm_store):
+    warm_store.store(events("a1"))
+    warm_store.register([attrs.evolve(SHIP, delay=HOUR)])
+    warm_store.store(events("a2"))
+
+    assert labels(claim(warm_store)) == "a1"
+
+
+@pytest.mark.parametrize("step", ["store", "claim"])
+def test_a_claim_whose_response_is_lost_does_not_wait_for_its_lease(
+    warm_store, engine, database, step
+):
+    def lose_response(connection, *_):
+        if rows(database, "SELECT 1 FROM durable_queue WHERE claimed > 0"):
+            connection.exec_driver_sql("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    def store_and_claim():
+        warm_store.store_and_claim(events("a1"), [request_for()] if step == "store" else [])
+        claim(warm_store)
+
+    sa.event.listen(engine, "after_cursor_execute", lose_response)
+    with pytest.raises(OutboxStoreError):
+        store_and_claim()
+    sa.event.remove(engine, "after_cursor_execute", lose_response)
+
+    (queue,) = claim(warm_store)
+    assert queue.deliveries[0].takeovers == 0

@@ -157,6 +157,17 @@ def test_set_local_in_a_begin_listener_applies(outbox, has_options):
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
+def test_set_local_before_each_statement_applies(new_store, driver):
+    store = new_store(driver)
+
+    @sa.event.listens_for(store.engine, "before_cursor_execute")
+    def select_tenant(_connection, cursor, *_):
+        cursor.execute("SET LOCAL search_path = tenant")
+
+    assert setting_in_single(store, "search_path") == "tenant"
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
 @pytest.mark.parametrize(
     ("server_level", "engine_level"),
     [("serializable", None), ("serializable", "READ COMMITTED"), (None, "SERIALIZABLE")],
@@ -206,6 +217,7 @@ def test_a_read_only_engine_writes_nothing(new_store, results):
 def test_an_idle_poll_takes_three_statements_and_no_transaction(new_store):
     store = new_store()
     store.claim_pending(batch_size=1, lease=A_MINUTE)
+    store.next_due_in()  # the first single statement also checks the listeners
     autocommitted = []
 
     @sa.event.listens_for(store.engine, "before_cursor_execute")

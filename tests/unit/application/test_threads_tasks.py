@@ -2,12 +2,13 @@
 
 import contextvars
 import logging
+import queue
 import threading
 from collections.abc import Callable, Iterator
 
 import pytest
 
-from pragmatic_ddd.application.threads import ReusedThreads, Task, start_task
+from pragmatic_ddd.application.threads import ReusedThreads, Task, WakeUp, start_task
 from tests.unit.application.outbox.builders import DEADLINE, eventually
 
 _NAME = "reused-thread-of-this-test"
@@ -179,6 +180,8 @@ def test_light_traffic_after_a_burst_uses_one_thread(threads: ReusedThreads) -> 
 
 def test_idle_threads_time_out_and_lose_no_task(threads, monkeypatch):
     monkeypatch.setattr(f"{ReusedThreads.__module__}.IDLE_SECONDS", 0.00001)
+    # SimpleQueue can miss so short a timeout; see WakeUp.
+    monkeypatch.setattr(f"{ReusedThreads.__module__}.SimpleQueue", queue.Queue)
     done = threading.Semaphore(0)
     for _ in range(200):
         begun(threads, done.release)
@@ -268,3 +271,19 @@ def test_a_cancelled_task_frees_its_thread(threads: ReusedThreads) -> None:
     begun(threads, lambda: done.append(None)).join()
     assert done == [None]
     eventually(lambda: len(running()) == 1)
+
+
+def test_a_very_short_sleep_after_a_notification_ends():
+    wake_up = WakeUp()
+
+    def sleep_repeatedly():
+        for number in range(5000):
+            wake_up.notify()
+            wake_up.sleep(0)
+            wake_up.sleep(number % 10 / 1_000_000)
+
+    thread = threading.Thread(target=sleep_repeatedly, daemon=True)
+    thread.start()
+    thread.join(60)
+
+    assert not thread.is_alive()

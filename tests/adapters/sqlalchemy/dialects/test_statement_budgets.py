@@ -147,6 +147,7 @@ def test_an_eager_commit_including_its_result(
                 work.commit()
             assert eager.wait_until_idle(_PATIENCE)
 
+        change()  # the first single statement also checks the listeners
         everything = _executed(database, change)
         database.check_all_sent()
         about_the_outbox = _about_the_outbox(database, change)
@@ -192,4 +193,5 @@ def test_idle_maintenance(database: BenchDatabase) -> None:
         store.tidy()
         store.backlog()
 
+    look_after()  # the first single statement also checks the listeners
     _check(_executed(database, look_after), _BUDGETS[database.kind].chores)

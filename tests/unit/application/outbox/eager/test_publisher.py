@@ -4,6 +4,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
+from queue import Queue
 
 import pytest
 
@@ -972,6 +973,8 @@ def test_workers_start_as_aggregates_need_them_and_end_when_idle(
 ):
     monkeypatch.setattr(f"{EagerQueue.__module__}.IDLE_SECONDS", 0.001)
     eager = make_eager(workers=2)
+    # SimpleQueue can miss so short a timeout; see WakeUp.
+    eager._queue._for_workers = Queue()
     worker_counts = []
     with publisher.always(waits_for(gate)):
         for number, aggregate in enumerate("aabc"):
@@ -990,6 +993,8 @@ def test_workers_start_as_aggregates_need_them_and_end_when_idle(
 
 def test_a_worker_stays_for_an_event_that_arrives_as_it_times_out(eager, publisher, monkeypatch):
     monkeypatch.setattr(f"{EagerQueue.__module__}.IDLE_SECONDS", 0.001)
+    # SimpleQueue can miss so short a timeout; see WakeUp.
+    eager._queue._for_workers = Queue()
     retire = EagerOutboxPublisher._retire_worker
     late = [a_message("late")]
 
