@@ -535,6 +535,12 @@ class ClaimLostError(InfrastructureError):
     retryable: ClassVar[bool] = True
 
 
+class HandlerTimeoutError(InfrastructureError):
+    """A durable subscriber has exceeded its ``timeout``. The traceback shows where it was."""
+
+    retryable: ClassVar[bool] = True
+
+
 class SourceUnavailableError(InfrastructureError):
     """A consumer cannot use its broker. It retries, and no message uses an attempt.
 

@@ -5,6 +5,7 @@
 
 try:
     from pragmatic_ddd.application.durable.config import Retry, RetryLater
+    from pragmatic_ddd.application.durable.rate_limits import RateLimit
     from pragmatic_ddd.application.message_context import MessageContext
     from pragmatic_ddd.ports.foreign_message import ForeignMessage
     from pragmatic_ddd_app.application import Application
@@ -36,6 +37,7 @@ __all__ = [
     "JavaBroadcastFormat",
     "JavaFormat",
     "MessageContext",
+    "RateLimit",
     "Retry",
     "RetryLater",
     "Router",

@@ -10,6 +10,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.config import Retry
+from pragmatic_ddd.application.durable.rate_limits import RateLimit
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery
@@ -50,6 +51,9 @@ class DeclaresSubscribers(ABC):
         retry: Retry | None = None,
         delay: dt.timedelta | None = None,
         ordered: bool = True,
+        timeout: dt.timedelta | None = None,
+        rate_limit: RateLimit | None = None,
+        latest_only: bool = False,
     ) -> Callable[[HandlerT], HandlerT]:
         """Return a decorator that subscribes a function, and returns it unchanged.
 
@@ -78,6 +82,11 @@ class DeclaresSubscribers(ABC):
             retry: The number of attempts, the backoff, and the exceptions that are special.
             delay: The time between an event's arrival and the first attempt.
             ordered: If false, the events of an aggregate do not wait for each other.
+            timeout: How long a call may take before it fails with ``HandlerTimeoutError``.
+                Defaults to the setting ``durable.handler-timeout``.
+            rate_limit: How often all processes together may call it, retries included.
+            latest_only: Skips a waiting or dead event once a later one of the same type and
+                aggregate is stored.
 
         Raises:
             SubscriptionError: The handler does not fit the arguments, its event is not in
@@ -109,6 +118,9 @@ class DeclaresSubscribers(ABC):
                     retry=retry,
                     delay=delay,
                     ordered=ordered,
+                    timeout=timeout,
+                    rate_limit=rate_limit,
+                    latest_only=latest_only,
                 ),
             )
             subscription.check()
@@ -124,6 +136,7 @@ class DeclaresSubscribers(ABC):
         topic: SagaTopics = None,
         concurrency: int = 1,
         retry: Retry | None = None,
+        timeout: dt.timedelta | None = None,
     ) -> None:
         """Add a saga with options, instead of listing it in ``sagas``.
 
@@ -133,11 +146,12 @@ class DeclaresSubscribers(ABC):
                 ``None`` marks a timeout, for which no topic is consumed.
             concurrency: How many events each process handles at once.
             retry: What happens when one of its methods raises an exception.
+            timeout: How long one of its methods may take; see ``subscriber``.
 
         Raises:
             SubscriptionError: The class or an option is invalid, or the application is running.
         """
-        options = DurableOptions(concurrency=concurrency, retry=retry)
+        options = DurableOptions(concurrency=concurrency, retry=retry, timeout=timeout)
         declared = SagaDeclaration(saga=saga, topic=topic, options=options)
         if self.is_running:
             raise declared.error("declare sagas before the application starts")

@@ -53,6 +53,7 @@ class Registration:
         delay: The time between storing a delivery and its first attempt.
         is_ordered: If false, each delivery gets a queue of its own.
         depends_on: The subscribers that must finish the same message first.
+        latest_only: Whether a later event supersedes a waiting or dead one.
     """
 
     subscriber: str
@@ -60,6 +61,7 @@ class Registration:
     delay: dt.timedelta = dt.timedelta()
     is_ordered: bool = True
     depends_on: Sequence[str] = ()
+    latest_only: bool = False
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -132,6 +134,7 @@ class ClaimedQueue:
         unmarked: How many more were handled, but could not be recorded.
         result: The failure of the next one.
         is_drained: Whether its release has found no further delivery in the queue.
+        is_revoked: Whether a renewal has found that an operator skips its running delivery.
     """
 
     key: str
@@ -144,6 +147,7 @@ class ClaimedQueue:
     unmarked: int = 0
     result: DeliveryResult | None = None
     is_drained: bool = False
+    is_revoked: bool = False
 
     @property
     def may_continue(self) -> bool:
@@ -162,6 +166,7 @@ class ClaimRequest:
         limit: The maximum number of deliveries.
         concurrency: The number of queues that it handles at once.
         held: Its current claims. If one has expired, it is extended instead of taken over.
+        latest_only: The event names for which a later event supersedes a waiting or dead one.
     """
 
     subscriber: str
@@ -169,6 +174,7 @@ class ClaimRequest:
     limit: int
     concurrency: int = 1
     held: Sequence[ClaimedQueue] = ()
+    latest_only: Collection[str] = ()
 
 
 @attrs.frozen(kw_only=True)

@@ -5,6 +5,7 @@ handler they are marked after it has returned, as they are with a watermark or a
 has a transaction of its own and drops the repetition after a crash.
 """
 
+import datetime as dt
 import functools
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
@@ -46,6 +47,7 @@ class DurableHandlers:
         table: The deliveries table.
         complete: Marks deliveries as DONE on a connection.
         span: Returns a context manager around a subscriber's call, for tracing.
+        default_timeout: The timeout of the handlers that have none.
         slots: Limits the connections of the handlers. Set by ``build``.
     """
 
@@ -54,6 +56,7 @@ class DurableHandlers:
     table: sa.Table
     complete: Callable[[sa.Connection, Deliveries], None]
     span: Span = no_span
+    default_timeout: dt.timedelta | None = None
     slots: ConnectionSlots = attrs.field(init=False)
     _with_session: dict[str, int] = attrs.field(factory=dict, init=False)
 
@@ -97,6 +100,8 @@ class DurableHandlers:
             batch_size=subscription.options.batch_size or 1,
             batch_key=self._batch_key(subscription),
             saga_key=subscription.saga.id_of if subscription.saga else None,
+            timeout=subscription.options.timeout or self.default_timeout,
+            latest_only=subscription.options.latest_only,
         )
 
     def _begin(self, subscription: Subscription, begin: Callable[[], Work]) -> Work:

@@ -9,8 +9,10 @@ from pragmatic_ddd.application.durable.config import (
     MAX_BATCH_SIZE,
     MAX_CONCURRENCY,
     MAX_DELAY,
+    MAX_TIMEOUT,
     Retry,
 )
+from pragmatic_ddd.application.durable.rate_limits import RateLimit
 
 
 @attrs.frozen(kw_only=True)
@@ -22,6 +24,9 @@ class DurableOptions:
     retry: Retry | None = None
     delay: dt.timedelta | None = None
     ordered: bool = True
+    timeout: dt.timedelta | None = None
+    rate_limit: RateLimit | None = None
+    latest_only: bool = False
 
     def given(self) -> list[str]:
         """Return the names of those that differ from their defaults."""
@@ -33,12 +38,19 @@ class DurableOptions:
         for name in self.given():
             value = getattr(self, name)
             is_delay = isinstance(value, dt.timedelta) and dt.timedelta() <= value <= MAX_DELAY
+            is_timeout = is_delay and dt.timedelta() < value <= MAX_TIMEOUT
             is_valid, expected = {
                 "concurrency": _count(value, MAX_CONCURRENCY),
                 "batch_size": _count(value, MAX_BATCH_SIZE),
                 "retry": (isinstance(value, Retry), "a Retry, such as Retry(attempts=5)"),
                 "delay": (is_delay, f"a timedelta from 0 to {MAX_DELAY.days} days"),
                 "ordered": (value is False, "True or False"),
+                "timeout": (is_timeout, f"a positive timedelta of up to {MAX_TIMEOUT.days} days"),
+                "rate_limit": (
+                    isinstance(value, RateLimit),
+                    "a RateLimit, such as RateLimit(10, per=timedelta(seconds=1))",
+                ),
+                "latest_only": (value is True, "True or False"),
             }[name]
             if not is_valid:
                 return f"{name} must be {expected}, got {safe_repr(value)}"

@@ -60,6 +60,7 @@ class DurableRuntime:
             table=setup.tables.deliveries,
             complete=self.store.complete_in,
             span=wiring.process_span,
+            default_timeout=config.handler_timeout,
         )
         subscribers = self._handlers.build(subscriptions.run_by(roles))
         self.consumes = bool(subscribers)

@@ -64,7 +64,7 @@ class DurableSetup:
     def check(self, new: Subscription, declared: Sequence[Subscription]) -> None:
         """Raise ``SubscriptionError`` if a subscriber cannot be durable."""
         problem = _key_problem("the name", new.name)
-        for name in ("concurrency", "ordered"):
+        for name in ("concurrency", "ordered", "rate_limit"):
             values = {
                 getattr(subscription.options, name)
                 for subscription in declared
@@ -147,6 +147,7 @@ class DurableSetup:
                 delay=self._delay(subscription),
                 is_ordered=subscription.options.ordered,
                 depends_on=tuple(subscription.depends_on),
+                latest_only=subscription.options.latest_only,
             )
             for subscription in subscriptions
             for name in sorted(subscribed_names([subscription]))

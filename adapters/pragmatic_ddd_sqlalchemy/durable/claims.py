@@ -11,7 +11,6 @@ the evidence of a crash, unless an outage or a shutdown explains the expiry.
 import datetime as dt
 import logging
 import math
-import secrets
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -29,6 +28,7 @@ from pragmatic_ddd.ports.deliveries import (
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.queues import SHUTDOWN_TOKEN, QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     ClaimRow,
@@ -222,7 +222,7 @@ class Claimer:
         found = self._read.fetch(connection, _positions(queues))
         rows = {(row["queue_key"], row["seq"]): row for row in found}
         waiting = self._waiting_for_dependencies(connection, group, request, found)
-        token = secrets.token_hex(16)
+        token = new_claim_token()
         claimed = []
         outdated = []
         parked = {}

@@ -1,6 +1,5 @@
 """The rows that a batch of events adds, and the claim that is inserted with them."""
 
-import secrets
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from pragmatic_ddd.ports.deliveries import (
@@ -10,6 +9,7 @@ from pragmatic_ddd.ports.deliveries import (
     Registration,
     Stored,
 )
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryMessage,
     DeliveryReference,
@@ -66,7 +66,7 @@ class NewRows:
         self, deliveries: Sequence[NewDelivery], registered: Mapping[str, Sequence[Registration]]
     ) -> None:
         self.deliveries = deliveries
-        self.claim_token = secrets.token_hex(16)
+        self.claim_token = new_claim_token()
         self._registered = registered
         self._by_queue: dict[str, list[NewDelivery]] = {}
         for delivery in deliveries:

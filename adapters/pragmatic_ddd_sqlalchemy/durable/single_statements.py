@@ -6,7 +6,6 @@ duplicate, a changed subscription, a failure, a probe, a dependency, an expired 
 
 import datetime as dt
 import itertools
-import secrets
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, TypedDict
 
@@ -27,6 +26,7 @@ from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names
 from pragmatic_ddd_sqlalchemy.dialects.dialect import render
 from pragmatic_ddd_sqlalchemy.dialects.replanned_sql import ReplannedSql
 from pragmatic_ddd_sqlalchemy.durable.appending import Appender
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.claims import QUEUES_PER_WORKER
 from pragmatic_ddd_sqlalchemy.durable.doubtful_claims import DoubtfulClaims
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue
@@ -157,7 +157,7 @@ class SingleStatements:
 
     def claim(self, connection: sa.Connection, requests: Sequence[ClaimRequest]) -> Polled:
         """Poll for all subscribers, and claim for those without dependencies."""
-        token = secrets.token_hex(16)
+        token = new_claim_token()
         batch = [
             {
                 "subscriber": request.subscriber,

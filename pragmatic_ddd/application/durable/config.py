@@ -12,6 +12,7 @@ from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
 MAX_DELAY: Final = dt.timedelta(days=3650)
+MAX_TIMEOUT: Final = dt.timedelta(days=30)
 MAX_BATCH_SIZE: Final = 1000
 MAX_CONCURRENCY: Final = 1000
 
@@ -34,6 +35,9 @@ class DurableConfig:
         saga_start_timeout: How long an event waits for its saga to start, before it is
             dead-lettered.
         saga_retention: How long a completed saga instance is kept. Its own row is never deleted.
+        handler_timeout: The ``timeout`` of the subscribers and sagas that have none.
+        max_abandoned_handlers: How many abandoned handlers may still be running before the liveness
+            check fails.
     """
 
     lease: dt.timedelta = attrs.field(
@@ -55,6 +59,10 @@ class DurableConfig:
     saga_retention: dt.timedelta = attrs.field(
         default=dt.timedelta(days=30), validator=between(_HOUR, MAX_DELAY)
     )
+    handler_timeout: dt.timedelta | None = attrs.field(
+        default=None, validator=attrs.validators.optional(between(_MILLISECOND, MAX_TIMEOUT))
+    )
+    max_abandoned_handlers: int = attrs.field(default=50, validator=between(0, 10_000))
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:

@@ -1,11 +1,13 @@
 """What the scheduler needs to know about a durable subscriber."""
 
+import datetime as dt
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Protocol, TypeVar
 
 import attrs
 
 from pragmatic_ddd.application.durable.config import Retry
+from pragmatic_ddd.application.durable.rate_limits import IRateLimiter
 from pragmatic_ddd.application.threads import ReusedThreads, Task
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue, ClaimRequest
@@ -59,6 +61,8 @@ class DurableHandler:
         batch_size: The maximum number of deliveries per call.
         batch_key: Only messages with equal keys share a call.
         saga_key: Returns the id of an event's saga instance, to show a failure with it.
+        timeout: The longest time that a call may take.
+        latest_only: Whether a later event of the same type and aggregate supersedes an event.
     """
 
     call: Callable[[Sequence[DomainEvent], Sequence[ClaimedDelivery]], bool]
@@ -68,6 +72,8 @@ class DurableHandler:
     batch_size: int = 1
     batch_key: Callable[[OutboxMessage], Hashable] = lambda _: None
     saga_key: Callable[[DomainEvent], object] | None = None
+    timeout: dt.timedelta | None = None
+    latest_only: bool = False
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -79,12 +85,14 @@ class DurableSubscriber:
         handlers: The handler for each event name and alias.
         concurrency: The maximum number of workers.
         workers: Runs them.
+        limiter: Enforces its rate limit, if it has one.
     """
 
     name: str
     handlers: Mapping[str, DurableHandler]
     concurrency: int = 1
     workers: IWorkers = attrs.Factory(ThreadWorkers)
+    limiter: IRateLimiter | None = None
 
     def request(self, limit: int, held: Sequence[ClaimedQueue] = ()) -> ClaimRequest:
         """Return a request for up to ``limit`` deliveries."""
@@ -94,4 +102,5 @@ class DurableSubscriber:
             limit=limit,
             concurrency=self.concurrency,
             held=held,
+            latest_only={name for name, handler in self.handlers.items() if handler.latest_only},
         )
