@@ -22,6 +22,7 @@ from pragmatic_ddd_app.durable.options import DurableOptions
 from pragmatic_ddd_app.injection import Parameter, Source, annotation_of, parameters_of
 from pragmatic_ddd_app.middleware import Middleware
 from pragmatic_ddd_sqlalchemy.durable.saga_handler import SagaHandler
+from pragmatic_ddd_sqlalchemy.inbox.inboxes import SqlAlchemyWatermarkInbox
 
 InboxChoice = bool | Literal["watermark"] | IInbox[Any]
 Condition = Callable[[Any], bool | Awaitable[bool]]
@@ -145,6 +146,19 @@ class Subscription:
             return "a watermark or a custom inbox takes one event at a time: remove batch_size"
         if self.inbox == "watermark" and not self.options.ordered:
             return 'inbox="watermark" must receive every event in order: remove ordered=False'
+        return self._latest_only_problem() if self.options.latest_only else None
+
+    def _latest_only_problem(self) -> str | None:
+        if not self.options.ordered:
+            return "latest_only=True needs one queue for each aggregate: remove ordered=False"
+        is_watermark = self.inbox == "watermark" or isinstance(self.inbox, SqlAlchemyWatermarkInbox)
+        if is_watermark or self.on_gap is not None:
+            return "a watermark must receive every event: remove latest_only, or use inbox=True"
+        if self.condition is not None:
+            return (
+                "with latest_only=True, an event that fails the condition would supersede one that "
+                "meets it: remove latest_only, or check the condition in the handler"
+            )
         return None
 
     def _problem(self) -> str | None:

@@ -81,7 +81,7 @@ class DurableDeliveries:
     """The deliveries of one test. On an async engine, call it through ``greenlet_spawn``.
 
     Attributes:
-        failures: All failed attempts in order, except the dead letters that were replayed.
+        failures: All failed attempts in order, except replayed and superseded dead letters.
         now: The test's time.
     """
 
@@ -153,6 +153,7 @@ class DurableDeliveries:
         with handler_commits_rejected():
             while self._is_registered and sum(map(self._run_claim, self._subscribers)):
                 pass
+        self._drop_superseded_dead_letters()
 
     def fire_timers(self) -> Iterator[None]:
         """Fire the due timers, and yield after each batch, so that its events are delivered."""
@@ -250,7 +251,9 @@ class DurableDeliveries:
     def _for_test(self, subscriber: DurableSubscriber) -> DurableSubscriber:
         # Event names that share a handler must still do so, because they share batches.
         adapted = {
-            handler: attrs.evolve(handler, call=functools.partial(self._call, handler))
+            handler: attrs.evolve(
+                handler, call=functools.partial(self._call, handler), timeout=None
+            )
             for handler in subscriber.handlers.values()
         }
         return attrs.evolve(
@@ -281,6 +284,23 @@ class DurableDeliveries:
                 break  # paused
         self._store.release(claim.queues)
         return True
+
+    def _drop_superseded_dead_letters(self) -> None:
+        if all(failure.retry_in is not None for failure in self.failures):
+            return
+        columns = self._setup.tables.deliveries.c
+        query = sa.select(columns.subscriber, columns.message_id).where(
+            columns.status == DeliveryStatus.SKIPPED.value, columns.consumer_group == self._group
+        )
+        skipped = self._transactions.read(
+            lambda connection: {tuple(row) for row in connection.execute(query)}
+        )
+        self.failures = [
+            failure
+            for failure in self.failures
+            if failure.retry_in is not None
+            or (failure.subscriber, failure.event.event_id) not in skipped
+        ]
 
     def _record(self, item: Item, error: Exception) -> None:
         result = item.queue.result

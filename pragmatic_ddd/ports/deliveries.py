@@ -33,7 +33,7 @@ class DeliveryStatus(enum.StrEnum):
         RETRYING: It has failed and will be retried. It blocks its queue.
         FAILED: A dead letter. It blocks its queue until an operator replays or skips it.
         DONE: Handled. The row has no payload, and deduplicates until it is purged.
-        SKIPPED: An operator decided not to handle it.
+        SKIPPED: An operator decided not to handle it, or a later event has superseded it.
     """
 
     PENDING = "PENDING"
@@ -53,7 +53,6 @@ class Registration:
         delay: The time between storing a delivery and its first attempt.
         is_ordered: If false, each delivery gets a queue of its own.
         depends_on: The subscribers that must finish the same message first.
-        latest_only: Whether a later event supersedes a waiting or dead one.
     """
 
     subscriber: str
@@ -61,7 +60,6 @@ class Registration:
     delay: dt.timedelta = dt.timedelta()
     is_ordered: bool = True
     depends_on: Sequence[str] = ()
-    latest_only: bool = False
 
 
 @attrs.frozen(kw_only=True, eq=False)

@@ -147,7 +147,6 @@ class DurableSetup:
                 delay=self._delay(subscription),
                 is_ordered=subscription.options.ordered,
                 depends_on=tuple(subscription.depends_on),
-                latest_only=subscription.options.latest_only,
             )
             for subscription in subscriptions
             for name in sorted(subscribed_names([subscription]))

@@ -40,6 +40,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     claimed_positions,
 )
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
+from pragmatic_ddd_sqlalchemy.durable.superseding import Superseder
 from pragmatic_ddd_sqlalchemy.durable.tables import DUE_INDEX, QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import utc
 
@@ -94,11 +95,14 @@ class Claimer:
         queues: QueueRows,
         lease: dt.timedelta,
         outages: Outages,
+        *,
+        superseder: Superseder,
     ) -> None:
         self._subscriptions = subscriptions
         self._queues = queues
         self._lease = lease
         self._outages = outages
+        self._superseder = superseder
         self._sql = BatchSql(tables.queues)
         deliveries = BatchSql(tables.deliveries)
         self._queries: dict[tuple[str, int], TableSql] = {}
@@ -119,7 +123,9 @@ class Claimer:
         self, connection: sa.Connection, group: Group, requests: Sequence[ClaimRequest]
     ) -> dict[str, Claim]:
         """Return the claim of each subscriber; see ``IDeliveryStore.claim``."""
-        claims = self._idle_subscribers(connection, group, requests) if len(requests) > 1 else {}
+        # With latest_only, a queue that is not due may have a dead letter to skip.
+        plain = [request for request in requests if not request.latest_only]
+        claims = self._idle_subscribers(connection, group, plain) if len(plain) > 1 else {}
         for request in requests:
             if request.subscriber not in claims:
                 claims[request.subscriber] = self._claim_unless_paused(connection, group, request)
@@ -127,7 +133,10 @@ class Claimer:
 
     def has_work(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
         """Return whether a subscriber has a claimed queue, or could claim one."""
-        text = _ANY_WORK if group.is_active(request.subscriber) else _ANY_RUNNING
+        is_active = group.is_active(request.subscriber)
+        if is_active and self._superseder.has_work(connection, group, request):
+            return True
+        text = _ANY_WORK if is_active else _ANY_RUNNING
         return self._query(connection, text, group, request).first() is not None
 
     def _idle_subscribers(
@@ -168,6 +177,7 @@ class Claimer:
         return attrs.evolve(claim, is_paused=True)
 
     def _claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
+        may_unblock_more = self._superseder.unblock(connection, group, request)
         due = as_rows(QueueRow, self._query(connection, _LOCK_DUE, group, request))
         expired = [queue for queue in due if queue["claim_token"]]
         held = {(claim.key, claim.claim_token) for claim in request.held}
@@ -179,10 +189,11 @@ class Claimer:
         self._queues.postpone(connection, dict.fromkeys(own, group.now + self._lease))
         abandoned = [queue for queue in expired if queue["queue_key"] not in own]
         self._recover(connection, group, abandoned)
-        shares = _shares([queue for queue in due if not queue["claim_token"]], request)
+        unclaimed = [queue for queue in due if not queue["claim_token"]]
+        shares = _shares(self._superseder.skip_in(connection, group, request, unclaimed), request)
         shares = self._within_byte_limit(connection, shares)
         claimed = self._take_queues(connection, group, request, shares)
-        if len(shares) < len(due):
+        if may_unblock_more or len(shares) < len(due):
             return Claim(queues=claimed, next_in=dt.timedelta())
         next_due = self._query(connection, _NEXT_DUE, group, request).scalar()
         if next_due is None:
@@ -304,6 +315,8 @@ class Claimer:
                 or row["status"] == DeliveryStatus.FAILED
                 or row["event_type"] not in request.dependencies
                 or row["id"] in waiting
+                # It could be superseded while its predecessor runs.
+                or (found and row["event_type"] in request.latest_only)
                 or utc(row["due_at"]) > group.now
             ):
                 break

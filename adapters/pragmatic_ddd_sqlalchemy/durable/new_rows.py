@@ -139,7 +139,8 @@ class NewRows:
             if registration.subscriber == request.subscriber and not registration.delay
         }
         independent = {name for name, depends_on in request.dependencies.items() if not depends_on}
-        return undelayed & independent
+        # Only a separate claim skips superseded events.
+        return (undelayed & independent).difference(request.latest_only)
 
     def _claimed(self, key: str, row_ids: Mapping[str, int]) -> ClaimedQueue:
         queue = self.queues[key]

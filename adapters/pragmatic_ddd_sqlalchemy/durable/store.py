@@ -33,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
 from pragmatic_ddd_sqlalchemy.durable.single_statements import Polled, SingleStatements
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows, key_of
+from pragmatic_ddd_sqlalchemy.durable.superseding import Superseder
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
@@ -91,7 +92,14 @@ class SqlAlchemyDeliveryStore:
             if transactions.has_writing_ctes
             else None
         )
-        self._claimer = Claimer(tables, self._subscriptions, self._queues, lease, self._outages)
+        self._claimer = Claimer(
+            tables,
+            self._subscriptions,
+            self._queues,
+            lease,
+            self._outages,
+            superseder=Superseder(tables, self._queues, event_names or {}),
+        )
         self._delete = BatchSql(tables.deliveries).delete()
 
     def register(self, registrations: Sequence[Registration]) -> None:
@@ -141,8 +149,9 @@ class SqlAlchemyDeliveryStore:
         try:
             with self._outages.watching():
                 unreadable: list[ClaimedQueue] = []
-                if self._statements is not None and requests:
-                    claims, unreadable = self._claim_in_one_statement(self._statements, requests)
+                plain = [request for request in requests if not request.latest_only]
+                if self._statements is not None and plain:
+                    claims, unreadable = self._claim_in_one_statement(self._statements, plain)
                 if others := [request for request in requests if request.subscriber not in claims]:
                     claims |= self._claim_in_transaction(others, unreadable)
         except OutboxStoreError:
