@@ -59,6 +59,7 @@ from pragmatic_ddd_app.checks import ApplicationChecks
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.durable.recurring import EventSource, Missed
 from pragmatic_ddd_app.durable.sagas import declarations_of
+from pragmatic_ddd_app.durable.selection import Names, Selection
 from pragmatic_ddd_app.health import HealthResponse, health_server, respond
 from pragmatic_ddd_app.lifecycle import Lifecycle, run_until_signal
 from pragmatic_ddd_app.messaging import Messaging
@@ -436,7 +437,13 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         purge = functools.partial(self._subscriptions.purge_inbox, older_than)
         return purge() if self._wiring.async_engine is None else greenlet_spawn(purge)
 
-    def start(self, *, roles: Roles | None = None) -> None:
+    def start(
+        self,
+        *,
+        roles: Roles | None = None,
+        subscribers: Names | None = None,
+        except_subscribers: Names | None = None,
+    ) -> None:
         """Validate the schema, then start the broker connection, the relay and the subscribers.
 
         It does nothing if the application is running in this process. It may be called again after
@@ -444,17 +451,21 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
 
         Args:
             roles: Replaces the application's roles until ``shutdown``.
+            subscribers: The names of the only durable subscribers and sagas that this process
+                runs. It still receives and stores the events of the others.
+            except_subscribers: The names of those that it leaves to other workers.
 
         Raises:
             ConfigurationError: The engine or the arguments do not support the roles or the mode,
-                or a relay would overtake events that a connector has not confirmed.
+                the selection of subscribers is invalid, or a relay would overtake events that a
+                connector has not confirmed.
             InfrastructureError: The database or the broker failed. Nothing was started.
             OutboxSchemaError: A table is missing or invalid.
             SubscriptionError: A subscriber depends on one that does not exist, or on a service
                 that the container lacks.
             TypeError: The engine is async; use ``async with app``.
         """
-        self._lifecycle.start(roles)
+        self._lifecycle.start(roles, Selection(subscribers, except_subscribers))
 
     def shutdown(self) -> None:
         """Send the queued events, wait for running subscribers and disconnect. Idempotent."""
@@ -476,12 +487,21 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
 
     @contextlib.asynccontextmanager
     async def lifespan(
-        self, _asgi_app: object = None, /, *, roles: Roles | None = None
+        self,
+        _asgi_app: object = None,
+        /,
+        *,
+        roles: Roles | None = None,
+        subscribers: Names | None = None,
+        except_subscribers: Names | None = None,
     ) -> AsyncIterator[None]:
-        """Run the application, then dispose of the engine: ``FastAPI(lifespan=app.lifespan)``."""
+        """Run the application, then dispose of the engine: ``FastAPI(lifespan=app.lifespan)``.
+
+        The keyword arguments are those of ``start``.
+        """
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(lambda: uninterrupted(self._lifecycle.dispose_engine()))
-            await self._lifecycle.enter_async(roles)
+            await self._lifecycle.enter_async(roles, Selection(subscribers, except_subscribers))
             stack.push_async_exit(self.__aexit__)
             yield
 
@@ -489,6 +509,8 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         self,
         *,
         roles: Roles | None = None,
+        subscribers: Names | None = None,
+        except_subscribers: Names | None = None,
         health_port: int | None = None,
         health_host: str = "127.0.0.1",
     ) -> None:
@@ -496,6 +518,8 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
 
         Args:
             roles: Replaces the application's roles.
+            subscribers: Runs only these durable subscribers and sagas; see ``start``.
+            except_subscribers: Runs all but these.
             health_port: Serves ``/healthz``, ``/readyz`` and ``/metrics`` on this port once the
                 application has started. With 0, a free port is chosen and logged.
             health_host: The address to listen on. There is no authentication.
@@ -503,8 +527,9 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         if running_loop() is not None:
             raise RuntimeError("run() starts an event loop: in a coroutine, use `async with app`")
         server = health_server(health_host, health_port, self.health_response)
+        selection = Selection(subscribers, except_subscribers).keywords()
         with ChildSignalReset(), server as serve:
-            run_main(run_until_signal(self.lifespan(roles=roles), serve))
+            run_main(run_until_signal(self.lifespan(roles=roles, **selection), serve))
 
     def wait_until_idle(self, timeout: dt.timedelta = _IDLE_TIMEOUT) -> bool:
         """Block until the outbox has nothing left to send; return ``False`` on timeout.

@@ -18,6 +18,7 @@ from pragmatic_ddd.application.signals import STOP_SIGNALS
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import ILifecycle
 from pragmatic_ddd_app.arguments import checked_roles
+from pragmatic_ddd_app.durable.selection import ALL_SUBSCRIBERS, Selection
 from pragmatic_ddd_app.runtime import Runtime
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
@@ -44,6 +45,7 @@ class Lifecycle:
     subscriptions: Subscriptions
     runtime: Runtime | None = attrs.field(default=None, init=False)
     _open_blocks: int = attrs.field(default=0, init=False)
+    _excluded: frozenset[str] = attrs.field(default=frozenset(), init=False)
     # Reentrant, because a signal handler may shut down.
     _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False)
 
@@ -54,12 +56,17 @@ class Lifecycle:
     def is_running(self) -> bool:
         return self.runtime is not None and self.runtime.is_running
 
-    def start(self, roles: object) -> None:
+    def start(self, roles: object, selection: Selection) -> None:
         with self._lock:
             if not self.is_running:
-                self.enter(roles)
+                self.enter(roles, selection)
 
-    def enter(self, roles: object, loop: asyncio.AbstractEventLoop | None = None) -> None:
+    def enter(
+        self,
+        roles: object,
+        selection: Selection = ALL_SUBSCRIBERS,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
         """Open a block. The first one starts the application."""
         if loop is None and self.wiring.async_engine is not None:
             raise TypeError(
@@ -73,15 +80,18 @@ class Lifecycle:
                 if self.subscriptions.run_by(taken) and messaging.broker and not messaging.group:
                     problem = 'subscribers need a group: name the service, as in group="warehouse"'
                     raise ConfigurationError([problem])
+                self._excluded = selection.excluded(self.subscriptions, taken)
                 self._open_blocks = 0  # a forked child inherits the parent's
                 self._launch(taken, loop)
             self._open_blocks += 1
 
-    async def enter_async(self, roles: object) -> None:
+    async def enter_async(self, roles: object, selection: Selection = ALL_SUBSCRIBERS) -> None:
         if not self.is_running:
             self.wiring.store.use_running_loop()
         try:
-            await self.off_loop(functools.partial(self.enter, roles, asyncio.get_running_loop()))
+            await self.off_loop(
+                functools.partial(self.enter, roles, selection, asyncio.get_running_loop())
+            )
         except asyncio.CancelledError:
             await self.off_loop(self.leave)
             raise
@@ -155,7 +165,7 @@ class Lifecycle:
 
     def _launch(self, roles: frozenset[str], loop: asyncio.AbstractEventLoop | None) -> None:
         self.subscriptions.loop = loop
-        self.runtime = Runtime(self.wiring, self.subscriptions, roles)
+        self.runtime = Runtime(self.wiring, self.subscriptions, roles, excluded=self._excluded)
         self.runtime.start()
         call_at_exit(self.application.shutdown)
 

@@ -36,7 +36,8 @@ _POLL_SECONDS = 0.01
 class Runtime:
     """Starts the parts that a process's roles need, and stops them in reverse order.
 
-    With ``checks_only``, it prepares the database, and the caller starts the parts.
+    With ``checks_only``, it prepares the database, and the caller starts the parts. The
+    subscribers and sagas in ``excluded`` are left to other workers.
     """
 
     durable: DurableRuntime | None = None
@@ -49,9 +50,11 @@ class Runtime:
         roles: frozenset[str],
         *,
         checks_only: bool = False,
+        excluded: frozenset[str] = frozenset(),
     ) -> None:
         self._wiring, self._subscriptions, self._roles = wiring, subscriptions, roles
         self._checks_only = checks_only
+        self._excluded = excluded
         if subscriptions.durable is not None:
             self._add_durable_parts(subscriptions.durable)
         self.manager = (
@@ -104,7 +107,7 @@ class Runtime:
                 self._start_parts(stack)
             self._started = stack.pop_all()
         if not self._checks_only:
-            subscriptions.log(roles)
+            subscriptions.log(roles, self._excluded)
         _logger.info("application started with the roles: %s", ", ".join(sorted(roles)) or "none")
 
     def shutdown(self) -> None:
@@ -171,8 +174,9 @@ class Runtime:
                 setup.group,
                 roles,
                 transactions=self._transactions,
+                excluded=self._excluded,
             )
-        firing = setup.firing(roles, self.durable.store if self.durable else None)
+        firing = setup.firing(roles, self.durable.store if self.durable else None, self._excluded)
 
         def on_fired(kind: TimerKind) -> None:
             if kind in (TimerKind.EVENT, TimerKind.RECURRING):

@@ -116,10 +116,16 @@ class Subscriptions:
         if messaging.formats:
             self._check_formats(new)
         self._describe(messaging.inspected, [*self._declared, new])
+        self.define_tables(new)
         self._declared.append(new)
         takes_all = len(new.event_types) == len(messaging.events)
         if self.durable is not None and new.saga is None and not takes_all:
             self.durable.timers.subscribed |= dict.fromkeys(subscribed_names([new]), new.name)
+
+    def define_tables(self, declared: Subscription | SagaDeclaration) -> None:
+        """Add the tables that a subscriber's options need to the metadata."""
+        if self.durable is not None and declared.options.rate_limit is not None:
+            self.durable.define_rate_limit_table()
 
     def prepare(self, manager: IEventManager, roles: Collection[str]) -> None:
         """Name the consumed events to an event manager, and register the roles' subscribers."""
@@ -154,10 +160,12 @@ class Subscriptions:
         sagas = [subscription.saga.saga for subscription in self.run_by(roles) if subscription.saga]
         return [problem for saga in dict.fromkeys(sagas) for problem in unmapped_fields(saga)]
 
-    def log(self, roles: Collection[str]) -> None:
+    def log(self, roles: Collection[str], excluded: Collection[str]) -> None:
         """Log what a process with these roles consumes."""
         manager = self._messaging.inspected
-        for one in self.run_by(roles):
+        for name in sorted(excluded):
+            _logger.info("subscriber %r is left to other workers", name)
+        for one in self.run_by(roles, excluded):
             events = ", ".join(event.event_type for event in one.event_types)
             origin = type(manager).__name__ if self._messaging.has_broker else "this process"
             if isinstance(manager, BrokerEventManager):
@@ -175,9 +183,12 @@ class Subscriptions:
                 self._messaging.group,
             )
 
-    def run_by(self, roles: Collection[str]) -> Sequence[Subscription]:
+    def run_by(
+        self, roles: Collection[str], excluded: Collection[str] = ()
+    ) -> Sequence[Subscription]:
         """Return the subscribers that a process with these roles runs."""
-        return self.declared if "consume" in roles else ()
+        declared = self.declared if "consume" in roles else ()
+        return [subscription for subscription in declared if subscription.name not in excluded]
 
     def tables(self, roles: Collection[str]) -> list[sa.Table]:
         """Return the tables of inboxes and durable subscribers that these roles need."""
@@ -187,6 +198,8 @@ class Subscriptions:
         tables.append(durable.tables.timers)
         if any(one.saga for one in self.declared):
             tables.append(durable.tables.sagas)
+        if any(subscription.options.rate_limit for subscription in self.run_by(roles)):
+            tables.append(durable.define_rate_limit_table())
         if durable.group is None:
             return tables
         if self.run_by(roles) or (roles and not self._messaging.has_broker):

@@ -21,6 +21,7 @@ from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError, Out
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app import Application
+from pragmatic_ddd_app.durable.selection import Selection
 from pragmatic_ddd_cli import (
     cdc,
     dead_letters,
@@ -95,6 +96,7 @@ _ADVICE = {
         "check the URL, or run `pragmatic-ddd schema --create`"
     ),
     "pass allow_repeats=True": "pass --allow-repeats",
+    "either subscribers or except_subscribers": "either --subscriber or --except-subscriber",
     ": pass group=": ": pass --group",
     "change health_host or health_port": "change --health-host or --health-port",
     "; to run subscribers in this process, pass None": "",
@@ -150,6 +152,14 @@ def run(
     roles: Annotated[
         str | None, typer.Option(help="Any of relay, consume and write. Default: relay,consume.")
     ] = None,
+    subscriber: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Run only this durable subscriber or saga. Repeatable."),
+    ] = None,
+    except_subscriber: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Leave this one to other workers. Repeatable."),
+    ] = None,
     once: Annotated[
         bool, typer.Option("--once", help="Send all due messages, apply retention, then exit.")
     ] = False,
@@ -171,13 +181,18 @@ def run(
         raise CommandError(
             "--once runs only the relay: omit --health-port and any other role", USAGE_ERROR
         )
+    selection = Selection(subscriber or None, except_subscriber or None).keywords()
+    if once and selection:
+        raise CommandError(
+            "--once runs only the relay: omit --subscriber and --except-subscriber", USAGE_ERROR
+        )
     application = load_application(name)
     check_sqlite_file(application.store.engine)
     set_up_logging(log_level)
     if once:
         return RelayService(application=application.relay_application()).run_once()
     roles = "relay,consume" if roles is None else roles
-    application.run(roles=roles, health_port=health_port, health_host=health_host)
+    application.run(roles=roles, health_port=health_port, health_host=health_host, **selection)
     return SUCCESS
 
 

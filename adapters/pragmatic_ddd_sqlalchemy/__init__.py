@@ -17,7 +17,12 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     read_only,
     refuse_unsafe,
 )
-from pragmatic_ddd_sqlalchemy.durable.tables import durable_ddl, durable_tables
+from pragmatic_ddd_sqlalchemy.durable.tables import (
+    durable_ddl,
+    durable_tables,
+    rate_limit_ddl,
+    rate_limit_table,
+)
 from pragmatic_ddd_sqlalchemy.errors import is_commit_outcome_unknown
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.inbox.inboxes import SqlAlchemyInbox, SqlAlchemyWatermarkInbox
@@ -90,6 +95,8 @@ __all__ = [
     "outbox_archive_table",
     "outbox_message",
     "outbox_table",
+    "rate_limit_ddl",
+    "rate_limit_table",
     "read_only",
     "refuse_unsafe",
     "stored_state",

@@ -30,7 +30,12 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     UNSENT,
     index_name,
 )
-from pragmatic_ddd_sqlalchemy.tables import DURABLE_DDL, dialect_named, outbox_message
+from pragmatic_ddd_sqlalchemy.tables import (
+    DURABLE_DDL,
+    RATE_LIMIT_DDL,
+    dialect_named,
+    outbox_message,
+)
 
 _NORMALIZATIONS = (
     (re.compile(r"::(character varying|\w+)(\[\])?"), ""),
@@ -120,11 +125,12 @@ def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     try:
         columns = inspector.get_columns(table.name, schema=table.schema)
     except NoSuchTableError:
+        when = ", after declaring the subscribers that have a rate_limit"
         yield (
             f"table {table.fullname} does not exist: create it with metadata.create_all(engine) "
             "(with an async engine, in connection.run_sync), "
             "or with a migration (alembic revision --autogenerate, or the statements from "
-            f"{statements}())"
+            f"{statements}()){when if statements == RATE_LIMIT_DDL else ''}"
         )
         return
     live = {column["name"]: dict(column) for column in columns}

@@ -3,11 +3,14 @@
 import logging
 from collections.abc import Collection, Sequence
 
+import attrs
+
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IStoresMessages
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.durable.monitor import DeliveryMonitor
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
+from pragmatic_ddd.application.durable.rate_limiter import RateLimiter
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -19,12 +22,15 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_local.durable_event_manager import DurableEventManager
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.durable.turn_schedule import SqlAlchemyTurnSchedule
 
 _logger = logging.getLogger(__name__)
 
 
 class DurableRuntime:
     """Registers the subscribers in every role, and runs them in the ``consume`` role.
+
+    It stores the events of the ``excluded`` subscribers too, but leaves them to other workers.
 
     Attributes:
         manager: The event manager of this start, which stores what it receives.
@@ -40,6 +46,7 @@ class DurableRuntime:
         roles: Collection[str],
         *,
         transactions: ITransactions,
+        excluded: Collection[str] = (),
     ) -> None:
         messaging = wiring.messaging
         config = setup.config
@@ -62,7 +69,17 @@ class DurableRuntime:
             span=wiring.process_span,
             default_timeout=config.handler_timeout,
         )
-        subscribers = self._handlers.build(subscriptions.run_by(roles))
+        selected = subscriptions.run_by(roles, excluded)
+        limiters = {}
+        for subscription in selected:
+            if (limit := subscription.options.rate_limit) is not None:
+                table = setup.define_rate_limit_table()
+                schedule = SqlAlchemyTurnSchedule(transactions, table, group, subscription.name)
+                limiters[subscription.name] = RateLimiter(limit, schedule)
+        subscribers = [
+            attrs.evolve(subscriber, limiter=limiters.get(subscriber.name))
+            for subscriber in self._handlers.build(selected)
+        ]
         self.consumes = bool(subscribers)
         processor = DeliveryProcessor(
             store=self.store, serializer=messaging.serializer, metrics=messaging.metrics
@@ -73,6 +90,7 @@ class DurableRuntime:
             scheduler=self.scheduler,
             store=self.store,
             registrations=self._registrations,
+            excluded=excluded,
             retention=config.retention,
             slow_after=ConsumerConfig.bind(wiring.settings).slow_handler_threshold,
             metrics=messaging.metrics,

@@ -19,6 +19,7 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_sqlalchemy.durable.firing import TimerFiring
 from pragmatic_ddd_sqlalchemy.durable.saga_handler import SagaHandler
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.tables import rate_limit_table
 from pragmatic_ddd_sqlalchemy.durable.timeout_holds import TimeoutHolds
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.rows import checked_text
@@ -60,6 +61,10 @@ class DurableSetup:
         """For each name and alias of the application's events, all names of that event."""
         all_names = [(event.event_type, *event.event_aliases) for event in self._messaging.events]
         return {name: names for names in all_names for name in names}
+
+    def define_rate_limit_table(self) -> sa.Table:
+        """Return that table. The first call adds it to the application's metadata."""
+        return rate_limit_table(self._wiring.metadata, self._wiring.store.table.schema)
 
     def check(self, new: Subscription, declared: Sequence[Subscription]) -> None:
         """Raise ``SubscriptionError`` if a subscriber cannot be durable."""
@@ -120,7 +125,10 @@ class DurableSetup:
             self.recurring[name].register(self.timers, connection)
 
     def firing(
-        self, roles: Collection[str], deliveries: SqlAlchemyDeliveryStore | None
+        self,
+        roles: Collection[str],
+        deliveries: SqlAlchemyDeliveryStore | None,
+        excluded: Collection[str] = (),
     ) -> TimerFiring:
         """Return what these roles fire: a relay the events, and a consumer its sagas' timers."""
         firing = TimerFiring(timers=self.timers, decode=self._wiring.outbox.encoding.decode)
@@ -131,10 +139,11 @@ class DurableSetup:
                 for recurring_event in self.recurring.values()
             }
         if "consume" in roles and deliveries is not None:
-            firing.sagas = list(self.timers.timeouts)
+            sagas = {name: saga for name, saga in self._sagas.items() if name not in excluded}
+            firing.sagas = list(sagas)
             firing.deliveries = deliveries
             firing.holds = TimeoutHolds(
-                timers=self.timers, group=deliveries.group, sagas=self._sagas, decode=firing.decode
+                timers=self.timers, group=deliveries.group, sagas=sagas, decode=firing.decode
             )
         return firing
 

@@ -11,6 +11,7 @@ from pragmatic_ddd_sqlalchemy.tables import (
     MAX_ERROR_LENGTH,
     MAX_KEY_LENGTH,
     MAX_TOKEN_LENGTH,
+    RATE_LIMIT_DDL,
     create_statements,
     exact_text,
     existing_table,
@@ -78,6 +79,29 @@ def durable_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
     """
     tables = durable_tables(sa.MetaData()) if table is None else [table]
     return [statement for one in tables for statement in create_statements(one, dialect_name)]
+
+
+def rate_limit_table(metadata: sa.MetaData, schema: str | None = None) -> sa.Table:
+    """Define the table of rate limits, as declaring a subscriber with ``rate_limit`` does."""
+    name = "durable_rate_limit"
+    if (existing := existing_table(metadata, name, schema, RATE_LIMIT_DDL)) is not None:
+        return existing
+    return sa.Table(
+        name,
+        metadata,
+        *_keys("consumer_group", "subscriber"),
+        *_required(instant(), "last_turn_at"),
+        sa.PrimaryKeyConstraint("consumer_group", "subscriber"),
+        schema=schema,
+        info={DDL: RATE_LIMIT_DDL},
+        **innodb_options(),
+    )
+
+
+def rate_limit_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
+    """Return the SQL statements that create the table of rate limits; see ``durable_ddl``."""
+    chosen = rate_limit_table(sa.MetaData()) if table is None else table
+    return create_statements(chosen, dialect_name)
 
 
 def hashed_key(*parts: str) -> str:

@@ -37,7 +37,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
 from pragmatic_ddd_sqlalchemy.store.cdc import RELEASE_ADVICE
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DURABLE_DDL
+from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DURABLE_DDL, RATE_LIMIT_DDL
 
 T = TypeVar("T")
 Check = Callable[[], Iterable[Problem]]
@@ -303,7 +303,7 @@ class DatabaseChecks:
             return ["INSERT"]
         if kind in ("inbox_ddl", "watermark_ddl"):
             return _PRIVILEGES
-        return ["SELECT", "INSERT", "UPDATE"] if is_writer else []
+        return ["SELECT", "INSERT", "UPDATE"] if is_writer or kind == RATE_LIMIT_DDL else []
 
     def _isolation(self) -> list[Problem]:
         pool = StorePool(self.writer or self.store.engine, is_separate=True)

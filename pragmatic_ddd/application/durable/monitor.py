@@ -3,7 +3,7 @@
 import datetime as dt
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import attrs
@@ -34,7 +34,8 @@ class DeliveryMonitor:
         group: The consumer group.
         scheduler: The scheduler to watch.
         store: The group's deliveries.
-        registrations: What this process serves.
+        registrations: What this process declares.
+        excluded: The subscribers among them that it leaves to other workers.
         retention: How long finished deliveries are kept.
         slow_after: How long a handler may run before it is reported.
         metrics: Receives the backlogs and the stalled time.
@@ -45,6 +46,7 @@ class DeliveryMonitor:
     scheduler: DeliveryScheduler
     store: IDeliveryStore
     registrations: Sequence[Registration]
+    excluded: Collection[str] = ()
     retention: dt.timedelta
     slow_after: dt.timedelta
     metrics: IEventMetrics
@@ -102,12 +104,31 @@ class DeliveryMonitor:
         return HEARTBEAT_INTERVAL
 
     def _heartbeat(self, *, is_first: bool = False) -> dt.timedelta:
-        others = self.store.heartbeat(self.registrations)
+        declared = {
+            (registration.subscriber, registration.event_type): registration
+            for registration in self.registrations
+        }
+        served = [
+            registration
+            for (name, _), registration in declared.items()
+            if name not in self.excluded
+        ]
+        others = self.store.heartbeat(served)
         # At the start, a subscriber that has lost an event type is reported at once, because those
         # events will block its other ones.
-        own = {registration.subscriber for registration in self.registrations} if is_first else ()
+        own = {registration.subscriber for registration in served} if is_first else ()
         unserved = {key for key, age in others.items() if age >= UNSERVED_AFTER or key[0] in own}
         for name, event_type in sorted(unserved - self._unserved):
+            if (name, event_type) in declared:
+                _logger.warning(
+                    "group %s stores %s for subscriber %r, which no worker is running. Start one "
+                    "with: pragmatic-ddd run --subscriber %r",
+                    self.group,
+                    event_type,
+                    name,
+                    name,
+                )
+                continue
             _logger.warning(
                 "group %s stores %s for subscriber %r, which this process does not handle. Unless "
                 "another one does, these events pile up, and block that subscriber's later events "

@@ -42,6 +42,7 @@ _DEFINITIONS = {
     library.watermark_table: library.watermark_ddl,
     library.event_places_table: library.event_places_ddl,
     library.id_segment_table: library.id_segment_ddl,
+    library.rate_limit_table: library.rate_limit_ddl,
 }
 
 
