@@ -13,6 +13,7 @@ from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
+from pragmatic_ddd_app.messaging import ConsumerConfig
 from pragmatic_ddd_app.subscribers import subscribed_names
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
@@ -43,7 +44,12 @@ class Administration:
         store, manager = self.wiring.store, self.wiring.messaging.inspected
         # An application that only publishes has no group, and no group has an empty name.
         if (durable := self.subscriptions.durable) is not None:
-            return SubscriberOperations(store, group=durable.group or "", tables=durable.tables)
+            return SubscriberOperations(
+                store,
+                group=durable.group or "",
+                tables=durable.tables,
+                slow_after=ConsumerConfig.bind(self.wiring.settings).slow_handler_threshold,
+            )
         group = manager.intake_group if offers(manager, IStoresMessages) else store.table.name
         return SubscriberOperations(store, group=group or "")
 

@@ -19,7 +19,7 @@ from pragmatic_ddd_cli.terminal import (
     progress_bar,
 )
 from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, MessageFilter, OutboxOperations
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING, UNFINISHED
 
 Advance = Callable[[int], None]
 
@@ -117,14 +117,17 @@ class BulkChange:
         select_all: bool,
         include_retrying: bool = False,
     ) -> int:
-        """Like ``on_dead_letters``, for a durable subscriber. Ids may also name retries."""
+        """Like ``on_dead_letters``, for a durable subscriber. Ids select more statuses."""
         check_selection(self.verb, message_ids, where, select_all=select_all)
+        is_skip = self.verb == "skip"
+        accepted = UNFINISHED if is_skip else BLOCKING
+        expected = "FAILED, RETRYING or PENDING" if is_skip else "FAILED or RETRYING"
         ids, ignored = [], {}
         for message_id in dict.fromkeys(message_ids or ()):
             if (entry := subscriber.find(message_id)) is None:
                 ignored[message_id] = f"was not found for subscriber {subscriber.name}"
-            elif entry.status not in BLOCKING:
-                ignored[message_id] = f"is {entry.status}, not FAILED or RETRYING"
+            elif entry.status not in accepted:
+                ignored[message_id] = f"is {entry.status}, not {expected}"
             else:
                 ids.append(message_id)
         if not message_ids:
@@ -136,10 +139,14 @@ class BulkChange:
             f"in group {subscriber.group}",
             lambda advance: change(ids, advance),
             details={"group": subscriber.group, "message_ids": ids, "ignored": ignored},
-            releases_dependents=self.verb == "skip",
+            releases_dependents=is_skip,
         )
         code = report_ignored("message", ignored)
         if message_ids and changed < len(ids) and not self.dry_run:
+            if is_skip:
+                raise CommandError(
+                    f"{len(ids) - changed} of these events finished first, and were not changed"
+                )
             raise CommandError(
                 f"{len(ids) - changed} of these events are being handled or have just finished: "
                 "try again, if necessary after `pragmatic-ddd subscribers pause`"

@@ -434,7 +434,11 @@ def skip(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> int:
-    """Abandon FAILED messages to unblock their aggregates."""
+    """Abandon FAILED messages to unblock their aggregates.
+
+    With --subscriber, an id may also name a retrying, pending or running event. Ending a running
+    handler takes up to a third of durable.lease.
+    """
     actor = login_name() if by is None else by
     try:
         check_non_blank("--by", actor)
@@ -449,7 +453,9 @@ def skip(
         if isinstance(source, DeliveryOperations):
             return change.on_deliveries(
                 source,
-                lambda ids, done: source.skip(ids, by=actor, reason=reason, on_progress=done),
+                lambda ids, done: source.skip(
+                    ids, by=actor, reason=reason, only_failed=not message_ids, on_progress=done
+                ),
                 message_ids=message_ids,
                 where=where,
                 select_all=select_all,

@@ -13,6 +13,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     BlockedAggregate,
     DeliveryDetail,
     DeliveryEntry,
+    HeldAggregate,
     MessageDetail,
     SagaDetail,
     SagaEntry,
@@ -24,6 +25,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
 
 _MAX_ERROR_LENGTH = 200
 _BLOCKED_HEADERS = ("AGGREGATE", "WAITING", "BLOCKED BY", "STATUS", "ATTEMPTS", "ERROR")
+_HELD_HEADERS = ("AGGREGATE", "RUNNING", "PROCESS", "SINCE", "FOR")
 
 
 def status_json(report: StatusReport) -> dict[str, object]:
@@ -77,28 +79,62 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
         "unserved": status.unserved,
         "blocked_aggregates": status.blocked_aggregates,
         "blocked": [attrs.asdict(one) for one in status.blocked],
+        "activity": status.activity,
+        "held_aggregates": status.held_aggregates,
+        "held": [_held_json(aggregate) for aggregate in status.held],
     }
+
+
+def _held_json(held: HeldAggregate) -> dict[str, object]:
+    return {
+        "aggregate_type": held.aggregate_type,
+        "aggregate_id": held.aggregate_id,
+        "message_id": held.message_id,
+        "event_type": held.event_type,
+        "process": held.process,
+        "since": held.since,
+        "age_seconds": None if held.age is None else round(held.age.total_seconds(), 3),
+        "slow": held.is_slow,
+        "expired": held.is_expired,
+    }
+
+
+def _held_cells(held: HeldAggregate) -> list[object]:
+    return [
+        f"{held.aggregate_type} {held.aggregate_id}",
+        held.message_id,
+        (held.process or "unknown") + (" (lease expired)" if held.is_expired else ""),
+        held.since,
+        None if held.age is None else _rounded(held.age),
+    ]
 
 
 def print_subscribers(statuses: Sequence[SubscriberStatus]) -> None:
     """Print the durable subscribers and what blocks them, with their groups if they differ."""
     has_groups = len({one.group for one in statuses}) > 1
     first = ["GROUP", "SUBSCRIBER"] if has_groups else ["SUBSCRIBER"]
-    rows, blocked = [], []
+    rows = []
+    blocked = []
+    held = []
     for one in statuses:
         key = [one.group, one.name] if has_groups else [one.name]
         age = _rounded(one.oldest_pending_age)
-        state = f"paused by {_shortened(one.pause_error)}" if one.pause_error else one.state
+        activity = one.activity.replace("_", " ")
+        state = f"paused by {_shortened(one.pause_error)}" if one.pause_error else activity
         if one.unserved and one.state == "active":
             state += f"; unserved for {', '.join(one.unserved)}"
         counts = one.pending, one.retrying, one.failed, age if one.pending else None
         rows.append([*key, *counts, f"{one.handled_per_second:.2f}", state])
         blocked += [[*key, *_blocked_cells(each)] for each in one.blocked]
+        held += [[*key, *_held_cells(aggregate)] for aggregate in one.held]
     print_line()
     print_table([*first, "PENDING", "RETRYING", "FAILED", "OLDEST", "PER SECOND", "STATE"], rows)
     if blocked:
         print_line()
         print_table([*first, *_BLOCKED_HEADERS], blocked)
+    if held:
+        print_line()
+        print_table([*first, *_HELD_HEADERS], held)
 
 
 def entry_json(entry: OutboxEntry | DeliveryEntry) -> dict[str, object]:

@@ -28,7 +28,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     OutboxOperations,
     group_by_error,
 )
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING, UNFINISHED
 
 _audit = logging.getLogger("pragmatic_ddd_console.audit")
 
@@ -82,9 +82,13 @@ class OutboxSide:
 
 @attrs.frozen
 class SubscriberSide:
-    """The FAILED deliveries of a durable subscriber. The methods block."""
+    """The FAILED deliveries of a durable subscriber. The methods block.
+
+    Unless ``only_failed`` is set, ids also select pending and running deliveries.
+    """
 
     subscriber: Callable[[], DeliveryOperations]
+    only_failed: bool = True
     name = "subscriber"
     actions = ("replay", "skip")
     detail_path = "/subscriber/message"
@@ -96,21 +100,24 @@ class SubscriberSide:
         return Listing(letters[:_MAX_LETTERS], len(letters) > _MAX_LETTERS, subscriber.group)
 
     def find(self, ids: Sequence[str]) -> Listing:
-        """Return those of the messages that are dead letters or wait for a retry."""
+        """Return those of the messages that the action can change."""
+        statuses = BLOCKING if self.only_failed else UNFINISHED
         subscriber = self.subscriber()
         letters = [
             _entry_summary(
                 entry, entry.status_at if entry.status is DeliveryStatus.FAILED else None
             )
             for entry in map(subscriber.find, ids)
-            if entry is not None and entry.status in BLOCKING
+            if entry is not None and entry.status in statuses
         ]
         return Listing(letters, group=subscriber.group)
 
     def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> int:
         """Run an action, and return the number of deliveries that it changed."""
         if action == "skip":
-            return self.subscriber().skip(ids, by=actor, reason=reason)
+            return self.subscriber().skip(
+                ids, by=actor, reason=reason, only_failed=self.only_failed
+            )
         return self.subscriber().replay(ids)
 
 

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from pragmatic_ddd.ports.timers import SagaStatus
 from pragmatic_ddd_console.rendering import Routes, Visit, checking_input
 from pragmatic_ddd_console.workers import Workers
-from pragmatic_ddd_sqlalchemy.operations import SagaOperations
+from pragmatic_ddd_sqlalchemy.operations import SagaOperations, SagaPage
 
 _TABS = {"unfinished": (), "failing": (), **{one.lower(): (one,) for one in SagaStatus}}
 _AGES = {
@@ -42,6 +42,13 @@ class SagaPages:
         tab, age = visit.choice("status", _TABS) or "unfinished", visit.choice("age", _AGES)
         if self.operations is None:
             return visit.render("sagas", sagas=[])
+        sagas = self.operations.summary()
+        if key := visit.query("key"):
+            names = [saga.name for saga in sagas if visit.query("type") in ("", saga.name)]
+            found = [self.operations.find(name, key) for name in names]
+            entries = tuple(detail.entry for detail in found if detail is not None)
+            page = SagaPage(entries=entries, next_after=None)
+            return visit.render("sagas", sagas=sagas, page=page, tab=tab, age=age)
         with checking_input():
             page = self.operations.search(
                 visit.query("type") or None,
@@ -51,7 +58,6 @@ class SagaPages:
                 after=visit.query("after") or None,
             )
         choices = {"tab": tab, "tabs": _TABS, "age": age, "ages": _AGES}
-        sagas = self.operations.summary()
         return visit.render("sagas", sagas=sagas, page=page, **choices)
 
     def _instance(self, visit: Visit) -> Response:

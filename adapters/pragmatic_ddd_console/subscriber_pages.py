@@ -24,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING
 
 T = TypeVar("T")
 
+_MAX_AGGREGATES = 20
 _TABS = {"errors": BLOCKING, **{one.lower(): (one,) for one in DeliveryStatus}, "all": ()}
 
 
@@ -50,6 +51,7 @@ class SubscriberPages:
         keys = ("GET", path), ("GET", f"{path}/confirm"), ("POST", f"{path}/confirm")
         return {
             ("GET", "/subscribers"): self.workers.page(self._list),
+            ("GET", "/dead-letters/subscribers"): self.workers.page(self._all_dead_letters),
             ("GET", "/subscriber"): self.workers.page(self._subscriber),
             ("POST", "/subscriber"): self._pause_or_resume,
             ("GET", SubscriberSide.detail_path): self.workers.page(self._message),
@@ -66,6 +68,10 @@ class SubscriberPages:
     def _list(self, visit: Visit) -> Response:
         return visit.render_form("subscribers", subscribers=self._statuses(5))
 
+    def _all_dead_letters(self, visit: Visit) -> Response:
+        failing = [status for status in self._statuses(_MAX_AGGREGATES) if status.failed]
+        return visit.render("subscriber_dead_letters", subscribers=failing)
+
     def _subscriber(self, visit: Visit) -> Response:
         subscriber, tab = self._named(visit), visit.choice("status", _TABS) or "errors"
         page = subscriber.search(
@@ -74,7 +80,7 @@ class SubscriberPages:
             after_id=visit.number("after"),
             newest_first=True,
         )
-        for one in self._statuses(1):
+        for one in self._statuses(_MAX_AGGREGATES):
             if (one.group, one.name) == (subscriber.group, subscriber.name):
                 return visit.render_form("subscriber", status=one, page=page, tab=tab, tabs=_TABS)
         raise HTTPException(HTTPStatus.NOT_FOUND, "This subscriber has been removed.")
@@ -93,7 +99,8 @@ class SubscriberPages:
         )
 
     async def _dead_letters(self, key: tuple[str, str], visit: Visit) -> Response:
-        side = SubscriberSide(lambda: self._named(visit))
+        # An outdated link to a dead letter must not skip an event that has been replayed since.
+        side = SubscriberSide(lambda: self._named(visit), only_failed=not visit.query("pending"))
         return await DeadLetterPages(side, self.workers).routes()[key](visit)
 
     async def _pause_or_resume(self, visit: Visit) -> Response:

@@ -11,6 +11,7 @@ import attrs
 from markupsafe import Markup
 
 from pragmatic_ddd_app.display import escaped, without_preamble
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 _MAX_PAYLOAD_BYTES = 64_000
 _MAX_INDENT = 20
@@ -48,9 +49,9 @@ def shortened(value: str, length: int = 200) -> str:
     return value if len(value) <= length else f"{value[: length // 2]} … {value[-length // 2 :]}"
 
 
-def cause(error: str | None, length: int = 200) -> str:
-    """Return a short form of an error."""
-    return shortened(without_preamble(error or "No error was recorded"), length)
+def cause(error: str | None) -> str:
+    """Return an error without its preamble. Advice can be anywhere, so a stored one is not cut."""
+    return shortened(without_preamble(error or "No error was recorded"), MAX_ERROR_LENGTH)
 
 
 def counted(count: int, noun: str) -> str:

@@ -31,6 +31,13 @@ from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
     time_text,
 )
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import (
+    OPERATOR_PRIORITY,
+    lease_extension,
+    original_token,
+    revoked_index,
+    revoked_token,
+)
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryAttempts,
     DeliveryId,
@@ -45,8 +52,9 @@ from pragmatic_ddd_sqlalchemy.rows import as_json, truncated, utc
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 MAX_TRACEBACK_LENGTH = 20_000
-# Replaces the claim token of a process that has shut down during a handler. It is in the queue's
-# row, because the handler's transaction may have locked the delivery.
+# Replaces the claim token of a process that has shut down during a handler, or has stopped it for
+# an operator. It is in the queue's row, because the handler's transaction may have locked the
+# delivery.
 SHUTDOWN_TOKEN = "shutdown"  # noqa: S105  # not a secret
 _MAX_GAP_DISTANCE = 10_000
 
@@ -78,6 +86,11 @@ class _DeliveryOfMessage(TypedDict):
     seq: int | None
 
 
+class _DeliveryState(DeliveryId):
+    message_id: str
+    status: str
+
+
 class _VersionedDelivery(DeliveryId):
     headers: str
     aggregate_version: int
@@ -96,6 +109,7 @@ class QueueRows:
         self._reschedule = queues.update("head event_type due_at claimed claim_token")
         self._postpone = queues.update("due_at")
         self._set_token = queues.update("claim_token")
+        self._revoke = queues.update("claim_token due_at")
         self._delete = queues.delete()
         self._heads = deliveries.select(_Head, by="queue_key seq", index=QUEUE_INDEX)
         self._first = deliveries.query(_FIRST, QUEUE_INDEX)
@@ -104,6 +118,7 @@ class QueueRows:
         )
         self._lock_deliveries = deliveries.select(DeliveryAttempts, by="id", skip_locked=True)
         self._find_deliveries = deliveries.select(DeliveryId, by="id")
+        self._states = deliveries.select(_DeliveryState, by="id")
         self._fail = deliveries.update(
             "status status_at attempts failures is_started due_at last_error traceback saga_key"
         )
@@ -201,8 +216,24 @@ class QueueRows:
         """Extend leases. Return whether each claim still holds, unless its queue is locked."""
         locked, busy = self.lock(connection, {claim.key for claim in claims})
         holds = {claim: _holds(claim, locked) for claim in claims if claim.key not in busy}
-        self.postpone(connection, {claim.key: until for claim in holds if holds[claim]})
+        tokens = {claim: locked[claim.key]["claim_token"] for claim in holds if holds[claim]}
+        due = {claim.key: until + lease_extension(token) for claim, token in tokens.items()}
+        self.postpone(connection, due)
+        for claim, token in tokens.items():
+            if revoked_index(token) == claim.finished:
+                claim.is_revoked = True
+        self._notice_skips(connection, [claim for claim in holds if not holds[claim]])
         return holds
+
+    def revoke(
+        self, connection: sa.Connection, queue: QueueRow, index: int, lease_end: dt.datetime
+    ) -> None:
+        """Ask the holder of a locked queue to stop the claim's delivery at ``index``."""
+        token = revoked_token(queue["claim_token"] or "", index)
+        if token != queue["claim_token"]:
+            due_at = time_text(connection, lease_end + OPERATOR_PRIORITY)
+            row = {"queue_key": queue["queue_key"], "claim_token": token, "due_at": due_at}
+            self._revoke.execute(connection, [row])
 
     def abandon(
         self, connection: sa.Connection, claims: Sequence[ClaimedQueue]
@@ -232,6 +263,8 @@ class QueueRows:
             if claim in unrecorded:
                 busy.add(claim.key)
                 continue
+            if self._leave_to_operator(connection, group.now, locked[claim.key]):
+                continue
             finished[claim.key] = claim.finished
             if claim.result is not None and claim.result.is_gap:
                 self._fill_gap(connection, group.now, claim, locked[claim.key])
@@ -249,6 +282,31 @@ class QueueRows:
         """Dead-letter the first delivery of a locked queue, without an attempt."""
         result = DeliveryResult(status=DeliveryStatus.FAILED, error=error)
         self._fail.execute(connection, [_failure(connection, now, row, result)])
+
+    def _notice_skips(self, connection: sa.Connection, lost: Sequence[ClaimedQueue]) -> None:
+        """Revoke the claims whose running delivery was skipped after their lease had expired."""
+        running = {
+            (delivery.id, delivery.message.message_id): claim
+            for claim in lost
+            for delivery in claim.deliveries[claim.finished :][:1]
+        }
+        for row in self._states.fetch(connection, [DeliveryId(id=row_id) for row_id, _ in running]):
+            claim = running.get((row["id"], row["message_id"]))
+            if claim is not None and row["status"] == DeliveryStatus.SKIPPED:
+                claim.is_revoked = True
+
+    def _leave_to_operator(
+        self, connection: sa.Connection, now: dt.datetime, queue: QueueRow
+    ) -> bool:
+        """End the lease of a revoked claim, unless its delivery has finished after all."""
+        index = revoked_index(queue["claim_token"])
+        if index is None:
+            return False
+        position = QueuePosition(queue_key=queue["queue_key"], seq=queue["head"] + index)
+        if not self._heads.fetch(connection, [position]):
+            return False
+        self.revoke(connection, queue | {"claim_token": SHUTDOWN_TOKEN}, index, now)
+        return True
 
     def _find_heads(
         self, connection: sa.Connection, queues: Collection[QueueRow], finished: Mapping[str, int]
@@ -373,7 +431,8 @@ def _identity_of(delivery: ClaimedDelivery) -> dict[str, object]:
 
 
 def _holds(claim: ClaimedQueue, locked: Mapping[str, QueueRow]) -> bool:
-    return claim.key in locked and locked[claim.key]["claim_token"] == claim.claim_token
+    queue = locked.get(claim.key)
+    return queue is not None and original_token(queue["claim_token"]) == claim.claim_token
 
 
 def _place_of(row: _VersionedDelivery) -> tuple[int, int, int]:

@@ -8,6 +8,7 @@ from pragmatic_ddd_sqlalchemy.operations.error_groups import (
     group_by_error,
 )
 from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
     MessageDetail,
     MessagePage,
@@ -49,6 +50,7 @@ __all__ = [
     "DeliveryOperations",
     "DeliveryPage",
     "ErrorGroup",
+    "HeldAggregate",
     "MessageDetail",
     "MessageFilter",
     "MessagePage",

@@ -14,6 +14,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import lease_extension, original_token
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.firing import EARLY_EVENT
 from pragmatic_ddd_sqlalchemy.durable.queues import SHUTDOWN_TOKEN, QueueRows
@@ -27,12 +28,19 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX
 from pragmatic_ddd_sqlalchemy.durable.transactions import IWriteTransactions
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING, SubscriberSql
+from pragmatic_ddd_sqlalchemy.operations.claim_revocation import ClaimRevocation
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
+    BLOCKING,
+    UNFINISHED,
+    SubscriberSql,
+)
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 _LOCK_TIMEOUT_SECONDS = 10.0
 _LOCK_RETRY_SECONDS = 0.02
+# Longer, because the holder cannot renew its lease while the operator has locked the queue.
+_HOLDER_RETRY_SECONDS = 0.2
 
 
 class _Lease(QueueKey):
@@ -60,13 +68,14 @@ _Change = Callable[[sa.Connection, dt.datetime, list[_LockedDelivery]], list[_Lo
 
 
 class DeliveryChanges:
-    """Changes one batch of deliveries, except the claimed ones."""
+    """Changes one batch of deliveries. Only ``skip`` can change the claimed ones."""
 
     def __init__(
         self, transactions: IWriteTransactions, sql: SubscriberSql, clock: Clock = database_clock
     ) -> None:
         self._transactions = transactions
         self._name = sql.name
+        self._tables = sql.tables
         self._subscriptions = SubscriptionRows(sql.tables.subscriptions, sql.group, clock)
         self._queues = QueueRows(sql.tables)
         self._sql = BatchSql(sql.tables.deliveries)
@@ -92,20 +101,24 @@ class DeliveryChanges:
 
         return self._run(change, rows, wakes_dependents=False)
 
-    def skip(self, note: str, rows: Sequence[DeliveryReference]) -> int:
-        """Make dead letters and retries SKIPPED. They keep their payload until the purge."""
+    def skip(self, note: str, rows: Sequence[DeliveryReference], *, only_failed: bool) -> int:
+        """Make deliveries SKIPPED. They keep their payload until the purge."""
+        statuses = BLOCKING if only_failed else UNFINISHED
 
         def change(
             connection: sa.Connection, now: dt.datetime, locked: list[_LockedDelivery]
         ) -> list[_LockedDelivery]:
-            skipped = [row for row in locked if row["status"] in BLOCKING]
+            skipped = [row for row in locked if row["status"] in statuses]
             changes = [
                 {
                     "id": row["id"],
                     "status": DeliveryStatus.SKIPPED.value,
                     "seq": None,
                     "status_at": time_text(connection, now),
-                    "last_error": truncated(f"{note}; {row['last_error']}", MAX_ERROR_LENGTH),
+                    "last_error": truncated(
+                        f"{note}; {row['last_error']}" if row["last_error"] else note,
+                        MAX_ERROR_LENGTH,
+                    ),
                 }
                 for row in skipped
             ]
@@ -113,7 +126,8 @@ class DeliveryChanges:
             self._delete_timers(connection, skipped)
             return skipped
 
-        return self._run(change, rows, wakes_dependents=True)
+        revocation = None if only_failed else ClaimRevocation(self._tables, self._queues)
+        return self._run(change, rows, wakes_dependents=True, revocation=revocation)
 
     def delete(self, rows: Sequence[DeliveryReference]) -> int:
         """Delete unfinished deliveries."""
@@ -153,19 +167,34 @@ class DeliveryChanges:
             connection.execute(sa.delete(table).where(table.c.message_id.in_(ids)))
 
     def _run(
-        self, change: _Change, rows: Sequence[DeliveryReference], *, wakes_dependents: bool
+        self,
+        change: _Change,
+        rows: Sequence[DeliveryReference],
+        *,
+        wakes_dependents: bool,
+        revocation: ClaimRevocation | None = None,
     ) -> int:
         count = 0
-        deadline = time.monotonic() + _LOCK_TIMEOUT_SECONDS
+        started_at = time.monotonic()
         to_wake: set[str] = set()
         while True:
-            changed, rows = self._transactions.write(functools.partial(self._try, change, rows))
+            attempt = functools.partial(self._try, change, rows, revocation)
+            changed, rows = self._transactions.write(attempt)
             count += len(changed)
-            if wakes_dependents:  # after the commit, or a claim could park them again
+            # After the commit, or a claim could park them again.
+            if wakes_dependents and (changed or to_wake):
                 to_wake = self._transactions.write(functools.partial(self._wake, changed, to_wake))
-            if not (rows or to_wake) or time.monotonic() > deadline:
+            holders = revocation.holders({row["queue_key"] for row in rows}) if revocation else []
+            timeout = _LOCK_TIMEOUT_SECONDS + (revocation.lease_seconds if revocation else 0.0)
+            if not (rows or to_wake) or time.monotonic() - started_at > timeout:
                 break
-            time.sleep(_LOCK_RETRY_SECONDS)
+            time.sleep(_HOLDER_RETRY_SECONDS if holders else _LOCK_RETRY_SECONDS)
+        if holders:
+            raise OutboxStoreError(
+                f"{len(rows)} event(s) of subscriber {self._name!r} were not skipped, because "
+                f"{' and '.join(holders)} did not end the handler within {timeout:.0f} s: pause "
+                "the subscriber, stop that process, skip again, and resume the subscriber"
+            )
         if rows:  # a dependent that was not woken checks by itself
             raise OutboxStoreError(
                 f"another transaction has locked {len(rows)} event(s) of subscriber {self._name!r} "
@@ -174,36 +203,53 @@ class DeliveryChanges:
         return count
 
     def _try(
-        self, change: _Change, rows: Sequence[DeliveryReference], connection: sa.Connection
+        self,
+        change: _Change,
+        rows: Sequence[DeliveryReference],
+        revocation: ClaimRevocation | None,
+        connection: sa.Connection,
     ) -> _Outcome:
         now = self._subscriptions.read(connection).now
         queues, busy = self._queues.lock(connection, {row["queue_key"] for row in rows})
-        self._end_expired_claims(connection, now, queues)
-        wanted = [
-            row
-            for row in self._find_again(connection, rows)
-            if row["seq"] is not None and row["seq"] not in _claimed(queues.get(row["queue_key"]))
-        ]
-        free = [row for row in wanted if row["queue_key"] not in busy]
+        lease_ends = self._lease_ends(connection, queues)
+        expired = [queues[key] for key, lease_end in lease_ends.items() if lease_end <= now]
+        self._end_claims(connection, expired)
+        wanted = [row for row in self._find_again(connection, rows) if row["seq"] is not None]
+        claimed_ids = {
+            row["id"] for row in wanted if row["seq"] in _claimed(queues.get(row["queue_key"]))
+        }
+        held_ids: set[int] = set()
+        if revocation is None:
+            wanted = [row for row in wanted if row["id"] not in claimed_ids]
+        else:
+            for key, lease_end in lease_ends.items():
+                held_ids |= revocation.request(
+                    connection, queues[key], claimed_ids, now=now, lease_end=lease_end
+                )
+        free = [row for row in wanted if row["queue_key"] not in busy and row["id"] not in held_ids]
         locked = {row["id"]: row for row in self._lock.fetch(connection, free)}
         changed = change(connection, now, list(locked.values()))
         self._reschedule_unclaimed(connection, queues)
         return _Outcome(changed, [row for row in wanted if row["id"] not in locked])
 
-    def _end_expired_claims(
-        self, connection: sa.Connection, now: dt.datetime, queues: dict[str, QueueRow]
-    ) -> None:
+    def _lease_ends(
+        self, connection: sa.Connection, queues: dict[str, QueueRow]
+    ) -> dict[str, dt.datetime]:
+        tokens = {key: queue["claim_token"] for key, queue in queues.items()}
+        claimed = [QueueKey(queue_key=key) for key, token in tokens.items() if token]
+        return {
+            lease["queue_key"]: utc(lease["due_at"]) - lease_extension(tokens[lease["queue_key"]])
+            for lease in self._leases.fetch(connection, claimed)
+        }
+
+    def _end_claims(self, connection: sa.Connection, expired: Sequence[QueueRow]) -> None:
         """Fence their owners, as a takeover does. No process may be left to take these over."""
-        claimed = [{"queue_key": key} for key, queue in queues.items() if queue["claim_token"]]
-        for lease in self._leases.fetch(connection, claimed):
-            if utc(lease["due_at"]) > now:
-                continue
-            queue = queues[lease["queue_key"]]
+        for queue in expired:
             found = self._at.fetch(connection, claimed_positions(queue))
             if len(locked := self._lock.fetch(connection, found)) == len(found):
                 fenced = [{"id": row["id"], "takeovers": row["takeovers"] + 1} for row in locked]
                 self._sql.update("takeovers").execute(connection, fenced)
-                if queue["claim_token"] == SHUTDOWN_TOKEN:
+                if original_token(queue["claim_token"]) == SHUTDOWN_TOKEN:
                     self._set(connection, locked, is_started=0)
                 queue["claimed"] = 0
                 queue["claim_token"] = None

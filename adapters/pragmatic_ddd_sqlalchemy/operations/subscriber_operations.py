@@ -17,8 +17,8 @@ from pragmatic_ddd.application.arguments import (
     checked_ids,
     of_type,
 )
-from pragmatic_ddd.application.durable.monitor import HEARTBEAT_INTERVAL
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.application.events.consumption import SLOW_HANDLER_THRESHOLD
+from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, RowT, as_rows, column_names
@@ -35,10 +35,12 @@ from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.operations.error_groups import DeadLetterSummary
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.held_aggregates import held_aggregates
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     BLOCKING,
     FINISHED,
+    SERVED_WITHIN,
     UNFINISHED,
     SubscriberSql,
     SubscriberStatus,
@@ -52,7 +54,6 @@ from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 _logger = logging.getLogger(__name__)
 
 _EVERYTHING = MessageFilter()
-_SERVED_WITHIN = 3 * HEARTBEAT_INTERVAL
 # A transaction that read the subscription before its removal may still store events for it.
 _INTAKE_SECONDS = 1.0
 # No index covers the event name, so a removal reads the ids of many batches in one scan.
@@ -132,6 +133,7 @@ class SubscriberOperations:
         group: The consumer group, or ``None`` for all groups in the database.
         tables: By default, those in the outbox's schema.
         batch_size: The number of rows per transaction in a bulk change.
+        slow_after: How long a process may hold an aggregate before ``status`` reports it as slow.
     """
 
     store: SqlAlchemyOutboxStore
@@ -140,6 +142,9 @@ class SubscriberOperations:
     )
     tables: DurableTables = attrs.field(kw_only=True)
     batch_size: int = attrs.field(default=500, kw_only=True)
+    slow_after: dt.timedelta = attrs.field(
+        default=SLOW_HANDLER_THRESHOLD, validator=of_type(dt.timedelta), kw_only=True
+    )
 
     @tables.default
     def _default_tables(self) -> DurableTables:
@@ -150,13 +155,15 @@ class SubscriberOperations:
         check_count("batch_size", self.batch_size)
 
     def status(self, *, limit: int = 20) -> list[SubscriberStatus]:
-        """Return each subscriber's backlog, rate and up to ``limit`` blocked aggregates.
+        """Return each subscriber's backlog, rate and up to ``limit`` blocked and held aggregates.
 
         Its cost grows with the number of unfinished deliveries, but not with the others.
         """
         check_count("limit", limit)
         return self._transactions.read(
-            lambda connection: list(subscriber_statuses(self.tables, self.group, limit, connection))
+            lambda connection: list(
+                subscriber_statuses(self.tables, self.group, limit, connection, self.slow_after)
+            )
         )
 
     def with_dead_letters(self) -> list[str]:
@@ -322,17 +329,37 @@ class DeliveryOperations:
         *,
         by: str,
         reason: str,
+        only_failed: bool = False,
         on_progress: Progress = no_progress,
     ) -> int:
-        """Mark dead letters SKIPPED, permanently, and return the number of rows changed.
+        """Mark deliveries SKIPPED, permanently, and return the number of rows changed.
 
-        This releases their successors, and the subscribers that depend on this one. A RETRYING
-        delivery that is given by id is skipped too, unless a process has claimed it.
+        This releases their successors, and the subscribers that depend on this one. A filter
+        selects dead letters. Ids also select retries and, without ``only_failed``, pending and
+        running deliveries. For a running one, this waits until its process has ended the call. If
+        the handler commits first, the delivery is DONE and is not counted.
+
+        Raises:
+            OutboxStoreError: A process has not ended the call within its lease and 10 seconds.
         """
         check_non_blank("by", by)
         check_non_blank("reason", reason)
-        skip = functools.partial(self._changes.skip, f"skipped by {by}: {reason}")
-        changed = self._in_batches(messages, skip, on_progress)
+        skip = functools.partial(
+            self._changes.skip,
+            f"skipped by {by}: {reason}",
+            only_failed=only_failed or isinstance(messages, MessageFilter),
+        )
+        try:
+            changed = self._in_batches(messages, skip, on_progress)
+        except OutboxStoreError as error:
+            if "database is locked" in str(error) and (
+                processes := self._transactions.read(self._claiming_processes)
+            ):
+                raise OutboxStoreError(
+                    f"the database is locked, probably by a handler in process {processes}. SQLite "
+                    "has only one writer: stop that process, and skip again before you restart it"
+                ) from error
+            raise
         _logger.info("%r skipped %d events for subscriber %r: %r", by, changed, self.name, reason)
         return changed
 
@@ -411,6 +438,12 @@ class DeliveryOperations:
         _logger.info("removed subscriber %r from %s", self.name, event_type or "all events")
         return dropped
 
+    def _claiming_processes(self, connection: sa.Connection) -> str:
+        """Name the processes that hold an aggregate, for any subscriber."""
+        now = self._subscriptions.read(connection).now
+        held = held_aggregates(connection, self._sql.tables, sa.true(), now, SLOW_HANDLER_THRESHOLD)
+        return " or ".join(sorted({aggregate.process or "(unknown)" for aggregate in held}))
+
     def _waits_for(self, entry: DeliveryEntry, connection: sa.Connection) -> tuple[str, ...]:
         if entry.status in FINISHED:
             return ()
@@ -431,11 +464,11 @@ class DeliveryOperations:
         rows = [row for row in group.rows if row["subscriber"] == self.name]
         for row in rows:
             age = group.now - utc(row["served_at"])
-            if event_type in (None, row["event_type"]) and age < _SERVED_WITHIN:
+            if event_type in (None, row["event_type"]) and age < SERVED_WITHIN:
                 raise SubscriptionError(
                     f"a process served subscriber {self.name!r} for {row['event_type']} "
                     f"{age.total_seconds():.0f} s ago, and would register it again: deploy a "
-                    f"release without it, and wait {_SERVED_WITHIN.total_seconds():.0f} s"
+                    f"release without it, and wait {SERVED_WITHIN.total_seconds():.0f} s"
                 )
         return {row["event_type"] for row in rows}
 

@@ -7,12 +7,14 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.durable.monitor import UNSERVED_AFTER
+from pragmatic_ddd.application.durable.monitor import HEARTBEAT_INTERVAL, UNSERVED_AFTER
+from pragmatic_ddd.application.events.consumption import SLOW_HANDLER_THRESHOLD
 from pragmatic_ddd.ports.deliveries import DeliveryStatus, SubscriberBacklog
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.durable.store import backlogs_of
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate, held_aggregates
 from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, recent_rate
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import utc
@@ -20,6 +22,7 @@ from pragmatic_ddd_sqlalchemy.rows import utc
 BLOCKING = (DeliveryStatus.FAILED, DeliveryStatus.RETRYING)
 UNFINISHED = (*BLOCKING, DeliveryStatus.PENDING)
 FINISHED = (DeliveryStatus.DONE, DeliveryStatus.SKIPPED)
+SERVED_WITHIN = 3 * HEARTBEAT_INTERVAL
 
 
 @attrs.frozen(kw_only=True)
@@ -32,12 +35,16 @@ class SubscriberStatus(SubscriberBacklog):
         pause_error: The error that has paused it, unless an operator has paused it too.
         last_served: For each registered event name, the time since a process reported handling it.
         blocked: Aggregates with a dead letter first, then by the number of waiting deliveries.
+        held: Aggregates that a process has claimed, the longest held first.
+        held_aggregates: Their number, including those not in ``held``.
     """
 
     handled_per_second: float
     pause_error: str | None
     last_served: Mapping[str, dt.timedelta]
     blocked: tuple[BlockedAggregate, ...]
+    held: tuple[HeldAggregate, ...] = ()
+    held_aggregates: int = 0
 
     @property
     def blocked_aggregates(self) -> int:
@@ -55,6 +62,17 @@ class SubscriberStatus(SubscriberBacklog):
         if self.paused:
             return "paused"
         return "unserved" if len(self.unserved) == len(self.last_served) else "active"
+
+    @property
+    def activity(self) -> str:
+        """Like ``state``, but ``no_worker`` or ``slow`` instead of ``active`` if that applies."""
+        if self.state != "active":
+            return self.state
+        has_heartbeat = min(self.last_served.values()) < SERVED_WITHIN
+        has_lease = any(not aggregate.is_expired for aggregate in self.held)
+        if self.pending and not (has_heartbeat or has_lease):
+            return "no_worker"
+        return "slow" if any(aggregate.is_slow for aggregate in self.held) else "active"
 
 
 @attrs.frozen
@@ -103,7 +121,11 @@ def known_subscribers(
 
 
 def subscriber_statuses(
-    tables: DurableTables, group_name: str | None, limit: int, connection: sa.Connection
+    tables: DurableTables,
+    group_name: str | None,
+    limit: int,
+    connection: sa.Connection,
+    slow_after: dt.timedelta = SLOW_HANDLER_THRESHOLD,
 ) -> Iterator[SubscriberStatus]:
     """Yield the status of each subscriber of one group, or of all groups."""
     if group_name is None:
@@ -124,12 +146,16 @@ def subscriber_statuses(
                 for row in group.rows
                 if row["subscriber"] == one.name
             ]
+            of_queues = sql.owns(tables.queues)
+            held = held_aggregates(connection, tables, of_queues, group.now, slow_after)
             yield SubscriberStatus(
                 **attrs.asdict(one),
                 handled_per_second=recent_rate(connection, done, group.now),
                 pause_error=error,
                 last_served=dict(sorted(ages)),
                 blocked=_blocked(connection, sql, limit) if one.failed or one.retrying else (),
+                held=tuple(held[:limit]),
+                held_aggregates=len(held),
             )
 
 

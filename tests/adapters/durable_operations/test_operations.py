@@ -80,11 +80,11 @@ def test_a_retry_is_changed_only_while_it_is_unclaimed(shop):
     assert shop.ship.replay(["a1", "a2"]) == 1
     (queue,) = claim(shop.store)
 
-    assert (shop.ship.skip(["a1"], **WHY), shop.ship.replay(["a1"])) == (0, 0)
+    assert (shop.ship.skip(["a1"], only_failed=True, **WHY), shop.ship.replay(["a1"])) == (0, 0)
     assert not claim(shop.store)
 
     pass_time(shop.engine)
-    assert shop.ship.skip(["a1", "a2"], **WHY) == 1
+    assert shop.ship.skip(["a1", "a2"], only_failed=True, **WHY) == 1
     assert labels(claim(shop.store)) == "a2"
     with pytest.raises(ClaimLostError):
         shop.store.complete(queue.deliveries[1:])

@@ -207,10 +207,13 @@ class Reference:
             if claim in own_claims:
                 self.renew(claim)
                 continue
-            del self.leases[claim]
-            for delivery in self.unfinished():
-                if lease.has_shut_down and delivery.queue == lease.queue:
-                    delivery.is_started = False
+            self._end_lease(claim)
+
+    def _end_lease(self, claim: int) -> None:
+        lease = self.leases.pop(claim)
+        for delivery in self.unfinished():
+            if lease.has_shut_down and delivery.queue == lease.queue:
+                delivery.is_started = False
 
     def grant(self, claim: int, deliveries: list[Delivery]) -> None:
         """Check a claim. The store is free to choose how much of a queue it includes."""
@@ -244,7 +247,8 @@ class Reference:
 
     def _finish(self, delivery: Delivery, status: str) -> None:
         assert not delivery.is_finished, f"event {delivery.event} was repeated"
-        assert self.queued_with(delivery)[0] is delivery, f"event {delivery.event} overtook another"
+        is_first = self.queued_with(delivery)[0] is delivery
+        assert is_first or status == "SKIPPED", f"event {delivery.event} overtook another"
         delivery.status = status
         delivery.finished_at = self.now
 
@@ -261,8 +265,12 @@ class Reference:
         return True
 
     def skip(self, delivery: Delivery) -> bool:
-        if not self._take_for_operator(delivery):
+        """Skip any unfinished delivery. The holder of a running one has ended its lease by now."""
+        if delivery.is_finished:
             return False
+        claim = self.claim_on(delivery)
+        if claim is not None and self.leases[claim].expires_at <= self.now:
+            self._end_lease(claim)
         self._finish(delivery, "SKIPPED")
         delivery.is_announced = True
         self.remove_timer(delivery.event)
@@ -274,7 +282,8 @@ class Reference:
         claim = self.claim_on(delivery)
         if claim is not None and self.leases[claim].expires_at > self.now:
             return False
-        self.leases.pop(claim, None)
+        if claim is not None:
+            self._end_lease(claim)
         return True
 
     # Timers

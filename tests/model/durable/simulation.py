@@ -2,12 +2,16 @@
 
 import copy
 import random
+import time
+import types
 from collections.abc import Sequence
+from unittest import mock
 
 import attrs
 
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd.ports.timers import TimerChange, TimerKind
+from pragmatic_ddd_sqlalchemy.operations import delivery_changes
 from tests.model.durable.database import Database, message_id_for
 from tests.model.durable.reference import (
     EXPIRED,
@@ -71,6 +75,7 @@ class Simulation:
             self.lose_commit_response: 2,
             self.fail: 16,
             self.renew: 3,
+            self.skip_unfinished: 2,
             self.release: 10,
             self.catch_up: 2,
             self.crash: 1,
@@ -278,6 +283,12 @@ class Simulation:
         self._write_with_lost_claims()
         worker.claim(subscribers, _LARGE_LIMIT)
 
+    def skip_unfinished(self, worker: Worker) -> None:
+        """Skip a delivery that may be running, or in the middle of its queue."""
+        if deliveries := self._reference.unfinished():
+            self._skip(self._random.choice(deliveries))
+            self._write_with_lost_claims()
+
     def inspect(self, worker: Worker) -> None:
         self._log("the operator reads the backlogs")
         backlogs = {backlog.name: backlog for backlog in worker.process.store.backlogs()}
@@ -304,11 +315,29 @@ class Simulation:
     def _skip(self, delivery: Delivery) -> None:
         self._log(f"the operator skips {delivery.event.number} for {delivery.subscriber}")
         ids = [self._database.stored_id(delivery)]
-        skipped = self._operations[delivery.subscriber].skip(ids, by="model", reason="random")
+        clock = types.SimpleNamespace(
+            monotonic=time.monotonic, sleep=lambda _: self._respond_to_skip(delivery)
+        )
+        with mock.patch.object(delivery_changes, "time", clock):
+            skipped = self._operations[delivery.subscriber].skip(ids, by="model", reason="random")
         assert skipped == self._reference.skip(delivery)
 
+    def _respond_to_skip(self, delivery: Delivery) -> None:
+        """While the operator waits, let the holder release its claim, or let the lease expire."""
+        number = self._reference.claim_on(delivery)
+        assert number is not None, "the operator waits for an event that is not claimed"
+        is_running = self._reference.queued_with(delivery)[0] is delivery
+        for worker in self._workers:
+            for claim in worker.claims:
+                if claim.number == number and claim.may_continue:
+                    worker.renew()
+                    assert claim.queue.is_revoked == is_running
+                    worker.release([claim])
+                    return
+        self._advance(LEASE)
+
     def _delivery_to_repair(self) -> Delivery | None:
-        """Choose a failed delivery, or sometimes one that the operator must be unable to change."""
+        """Choose a failed delivery, or sometimes one that the operator must be unable to replay."""
         deliveries = list(self._reference.deliveries.values())
         if self._random.random() < 0.8:
             deliveries = [delivery for delivery in deliveries if delivery.is_blocking]

@@ -1,0 +1,96 @@
+"""Which process holds which aggregate of a durable subscriber."""
+
+import datetime as dt
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import holder_of, lease_extension
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    QueuePosition,
+    QueueRow,
+    StoredTime,
+    claimed_positions,
+)
+from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.rows import utc
+
+
+class _LeasedQueue(QueueRow):
+    due_at: StoredTime
+
+
+class _ClaimedEvent(QueuePosition):
+    aggregate_type: str
+    aggregate_id: str
+    message_id: str
+    event_type: str
+
+
+@attrs.frozen(kw_only=True)
+class HeldAggregate:
+    """An aggregate that a process has claimed for a subscriber.
+
+    Attributes:
+        aggregate_type: The aggregate's type.
+        aggregate_id: Its id.
+        message_id: The event that is running, or is about to.
+        event_type: That event's name.
+        process: The holder's ``host:pid``, with ``*`` for the middle of a long host name. It is
+            ``None`` for a process of 0.3.0, as are ``since`` and ``age``.
+        since: The time of the claim on the holder's clock, in whole seconds.
+        age: The time since then.
+        is_slow: Whether that exceeds the threshold for a slow handler.
+        is_expired: Whether the holder has failed to renew its lease.
+    """
+
+    aggregate_type: str
+    aggregate_id: str
+    message_id: str
+    event_type: str
+    process: str | None
+    since: dt.datetime | None
+    age: dt.timedelta | None
+    is_slow: bool
+    is_expired: bool
+
+
+def held_aggregates(
+    connection: sa.Connection,
+    tables: DurableTables,
+    of_queues: sa.ColumnElement[bool],
+    now: dt.datetime,
+    slow_after: dt.timedelta,
+) -> list[HeldAggregate]:
+    """Return the claimed aggregates among some queues, the longest held first."""
+    columns = tables.queues.c
+    query = sa.select(*columns[column_names(_LeasedQueue)]).where(of_queues, columns.claimed > 0)
+    queues = {row["queue_key"]: row for row in as_rows(_LeasedQueue, connection.execute(query))}
+    # Not a join, for which the planner could read the finished deliveries.
+    select = BatchSql(tables.deliveries).select(
+        _ClaimedEvent, by="queue_key seq", index=QUEUE_INDEX
+    )
+    positions = [position for queue in queues.values() for position in claimed_positions(queue)]
+    first_unfinished: dict[str, _ClaimedEvent] = {}
+    for row in sorted(select.fetch(connection, positions), key=lambda row: row["seq"]):
+        first_unfinished.setdefault(row["queue_key"], row)
+    held = []
+    for key, row in first_unfinished.items():
+        token = queues[key]["claim_token"] or ""
+        holder = holder_of(token)
+        age = max(now - holder.since, dt.timedelta()) if holder else None
+        held.append(
+            HeldAggregate(
+                aggregate_type=row["aggregate_type"],
+                aggregate_id=row["aggregate_id"],
+                message_id=row["message_id"],
+                event_type=row["event_type"],
+                process=holder.process if holder else None,
+                since=holder.since if holder else None,
+                age=age,
+                is_slow=age is not None and age > slow_after,
+                is_expired=utc(queues[key]["due_at"]) - lease_extension(token) <= now,
+            )
+        )
+    return sorted(held, key=lambda aggregate: (aggregate.since or now, aggregate.message_id))
