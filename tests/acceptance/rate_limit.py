@@ -26,7 +26,7 @@ MIN_SHARE = 0.9
 
 def mailer(url, calls, log):
     settings = {"durable.poll-interval": "1s", "outbox.poll-interval": "1s"}
-    app = an_app(sa.create_engine(url), settings, metadata=sa.MetaData())
+    app = an_app(sa.create_engine(url), settings, metadata=sa.MetaData(), roles=[])
 
     @app.subscriber("mail", concurrency=4, rate_limit=RateLimit(calls, dt.timedelta(seconds=1)))
     def send(_: Step) -> None:
@@ -38,7 +38,7 @@ def mailer(url, calls, log):
 
 
 def work(url, calls, log):
-    mailer(url, calls, log).run()
+    mailer(url, calls, log).run(roles="relay,consume")
 
 
 def store_backlog(app, size):
