@@ -22,6 +22,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.message_context import MessageContext, current_cause
@@ -138,11 +139,11 @@ class HandlerStages:
         subscription = self.subscription
         argument: Any = events[0] if subscription.options.batch_size is None else list(events)
         if self.injector is None:
-            return finished(subscription.handler(argument), self.run)
+            return finished(self._enter(subscription.handler, argument), self.run)
         if self.begin is None:
             values = {Source.CUSTOM_INBOX: work} if subscription.has_custom_inbox else {}
-            return finished(self.injector.call(argument, values), self.run)
-        result = self.injector.call(argument, values_of(work))
+            return finished(self._enter(self.injector.call, argument, values), self.run)
+        result = self._enter(self.injector.call, argument, values_of(work))
         if self._is_async:  # the transaction already runs on the loop
             result = await_only(result)
         if self.is_durable:
@@ -154,6 +155,17 @@ class HandlerStages:
         if self.layers and self._runs_in_task:
             return await_only(coroutine)
         return self.run_on_loop(coroutine)
+
+    def _enter(self, function: Callable[..., object], *arguments: object) -> Any:  # noqa: ANN401
+        """Call the handler, so that a timeout can show where it is."""
+        call = current_call.get()
+        if call is None or not self.is_durable:
+            return function(*arguments)
+        call.enter_handler()
+        call.stack.follow_thread(self.subscription.handler)
+        result = function(*arguments)
+        call.stack.follow_result(result)
+        return result
 
     def _use_session(self, function: Callable[..., None], *arguments: object) -> None:
         """Call a function where the connections of the handler's session can be used."""

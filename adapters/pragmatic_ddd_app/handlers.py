@@ -1,6 +1,7 @@
 """Builds the stages of a subscription, and checks them before the first event."""
 
 import asyncio
+import contextlib
 import contextvars
 import functools
 import inspect
@@ -13,6 +14,7 @@ import punq
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.inbox import OnceSubscriber, Wait, once
 from pragmatic_ddd.application.inbox.namespaces import stored_name
@@ -212,7 +214,8 @@ class HandlerContext:
 
         async def run() -> tuple[Any, Exception | None, contextvars.Context]:
             try:
-                return await coroutine, None, contextvars.copy_context()
+                with contextlib.closing(coroutine), _cancelled_on_interrupt():
+                    return await coroutine, None, contextvars.copy_context()
             except BaseException as error:
                 if is_from_signal(error):
                     raise
@@ -224,6 +227,15 @@ class HandlerContext:
         for variable, value in variables.items():
             variable.set(value)
         return cast("T", result)
+
+
+def _cancelled_on_interrupt() -> contextlib.AbstractContextManager[None]:
+    """Let a timeout or a skip cancel the current task."""
+    call = current_call.get()
+    task = asyncio.current_task()
+    if call is None or task is None:
+        return contextlib.nullcontext()
+    return call.on_interrupt(lambda: task.get_loop().call_soon_threadsafe(task.cancel))
 
 
 def name_in(namespace: str, subscriber: str) -> str:

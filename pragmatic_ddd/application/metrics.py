@@ -65,6 +65,16 @@ def report_stall(metrics: IEventMetrics, group: str, reason: StallReason, second
     _call_optional(metrics, "consumer_stalled", group, reason, seconds)
 
 
+def report_timeout(metrics: IEventMetrics, subscriber: str) -> None:
+    """Call ``handler_timed_out`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "handler_timed_out", subscriber)
+
+
+def report_throttling(metrics: IEventMetrics, subscriber: str, seconds: float) -> None:
+    """Call ``subscriber_throttled`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "subscriber_throttled", subscriber, seconds)
+
+
 def report_subscriber_backlogs(
     metrics: IEventMetrics, group: str, backlogs: Sequence[SubscriberBacklog]
 ) -> None:

@@ -21,7 +21,8 @@ from pragmatic_ddd.application.durable.subscribers import (
 )
 from pragmatic_ddd.ports import OutboxMessage, message_headers
 from pragmatic_ddd_app.arguments import OWN_HEADERS
-from pragmatic_ddd_app.durable.concurrency import ConnectionSlots, TaskWorkers
+from pragmatic_ddd_app.durable.concurrency import TaskWorkers
+from pragmatic_ddd_app.durable.connection_slots import ConnectionSlots
 from pragmatic_ddd_app.durable.delivery_transaction import Deliveries, DeliveryTransaction, Work
 from pragmatic_ddd_app.handler_stages import Span, no_span
 from pragmatic_ddd_app.handlers import HandlerContext, name_in

@@ -23,6 +23,7 @@ from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError, UnboundExecutio
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.arguments import is_callable, safe_repr
+from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
@@ -39,6 +40,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translate_error,
     translated,
 )
+from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection
 from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
 from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
@@ -165,10 +167,12 @@ class HandlerTransactions(Generic[WorkT]):
         with contextlib.ExitStack() as slots, work, _Guard(session, watch) as guard:
 
             def connect() -> ReasonT | None:
-                if (slot := session.info.pop(CONNECTION_SLOT, None)) is not None:
-                    watch.start(Step.HANDLER)  # waiting for other handlers has no time limit
-                    slots.enter_context(slot)
-                return self._mark(bind, mark, guard)
+                # A busy pool or a database outage must not use up the handler's timeout.
+                with guard.call.paused() if guard.call else contextlib.nullcontext():
+                    if (slot := session.info.pop(CONNECTION_SLOT, None)) is not None:
+                        watch.start(Step.HANDLER)  # waiting for other handlers has no time limit
+                        slots.enter_context(slot)
+                    return self._mark(bind, mark, guard)
 
             try:
                 bind = self._bind(session)
@@ -237,6 +241,7 @@ class HandlerTransactions(Generic[WorkT]):
         return skip_reason
 
     def _commit(self, work: WorkT, guard: "_Guard") -> None:
+        guard.check_call()
         session, watch, connection = guard.session, guard.watch, guard.intact_connection()
         watch.start(Step.COMMIT)  # with some drivers, these checks query the server
         with translated(connection):
@@ -278,7 +283,9 @@ class _Guard:
 
     session: Session
     watch: TransactionWatch
+    call: HandlerCall | None = attrs.Factory(current_call.get)
     is_open: bool = False
+    _until_exit: contextlib.ExitStack = attrs.Factory(contextlib.ExitStack)
     _connection: sa.Connection | None = None
     _is_abort_check_deferred: bool = False
     _has_executed_since: bool = False
@@ -290,6 +297,7 @@ class _Guard:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._until_exit.close()
         self.session.info.pop(_GUARD, None)
         connection, self._connection = self._connection, None
         if connection is not None and not connection.closed:
@@ -304,6 +312,19 @@ class _Guard:
         _add_listener(connection, "commit", self.check)
         self._connection = connection
         self._begun = self.session.get_transaction(), connection.get_transaction()
+        if self.call is not None:
+            held = HeldConnection(connection, self.watch, self.call)
+            self._until_exit.enter_context(self.call.on_abandon(held.take_away))
+            if connection.dialect.name == "sqlite":  # an interrupted write ends the transaction
+                _add_listener(connection, "before_cursor_execute", self.check_call)
+                self._until_exit.callback(
+                    _remove_listener, connection, "before_cursor_execute", self.check_call
+                )
+
+    def check_call(self, *_: object) -> None:
+        """Raise if a timeout or a skip has ended the handler's call."""
+        if self.call is not None:
+            self.call.check()
 
     def defer_abort_check(self, connection: sa.Connection) -> None:
         """Check for an aborted transaction at the commit, unless a statement succeeds before it."""
@@ -328,6 +349,10 @@ class _Guard:
         elif begun.engine is not self._connection.engine and begun not in self._others:
             self._others.append(begun)
             _add_listener(begun, "before_cursor_execute", _reject_write)
+        elif begun is not self._connection and begun not in self._others:
+            # The handler has rolled back, perhaps because its connection was taken away.
+            _add_listener(begun, "commit", self.check)
+            self._until_exit.callback(_remove_listener, begun, "commit", self.check)
 
     def check(self, connection: sa.Connection) -> None:
         """Reject the commit unless the guard is open.
@@ -352,6 +377,8 @@ class _Guard:
         self.watch.start(Step.COMMIT)  # the handler's changes have been flushed
         if self._is_abort_check_deferred and not self._has_executed_since:
             check_not_aborted(connection)
+        if self.call is not None:
+            self.call.begin_commit()
 
     def _note_statement(self, *_: object) -> None:
         self._has_executed_since = True

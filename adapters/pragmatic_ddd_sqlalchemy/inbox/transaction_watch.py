@@ -16,6 +16,7 @@ because it has a busy timeout.
 import asyncio
 import enum
 import logging
+import math
 import threading
 import time
 from typing import Self
@@ -24,6 +25,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.connections.timeouts import (
@@ -80,10 +82,12 @@ class TransactionWatch:
         if not checkout.is_lost:
             return
         is_timeout = checkout.is_cancelled and isinstance(error, asyncio.CancelledError)
-        if not (is_timeout or error is None or isinstance(error, Exception)):
+        call = current_call.get()
+        is_interrupted = call is not None and call.interruption is not None
+        if not (is_timeout or is_interrupted or error is None or isinstance(error, Exception)):
             return  # Ctrl-C or a cancellation by the caller must not wait for the server
         self.is_lost = True
-        self.connections[checkout.engine.dialect].abandon(checkout)
+        self.terminate_session()
         if is_timeout:
             raise OutboxStoreError(
                 f"the database did not respond within {checkout.timeout_seconds:g} s"
@@ -117,11 +121,24 @@ class TransactionWatch:
         """Start the timeout for closing the session; ``step`` still shows how far it got."""
         self._running = Step.ROLLBACK, time.monotonic()
 
+    def disconnect(self) -> bool:
+        """Shut the socket down, from any thread. Return whether the connection was in use."""
+        checkout = self._checkout
+        if checkout is None:
+            return False
+        return checkout.interrupt() or checkout.connection is not None
+
+    def terminate_session(self) -> None:
+        """Have the server end the transaction of a connection that is no longer used."""
+        self._running = Step.HANDLER, math.inf  # an abandoned handler is never probed
+        if (checkout := self._checkout) is not None:
+            self.connections[checkout.engine.dialect].abandon(checkout)
+
     def _on_timer(self, checkout: Checkout) -> float:
         """Called by the watchdog, which must not block. Return the seconds until the next call."""
         running = step, started = self._running
         if (remaining := started + checkout.timeout_seconds - time.monotonic()) > 0:
-            return remaining
+            return min(remaining, checkout.timeout_seconds)
         if step is Step.CONNECT:
             self._interrupt(checkout, step, "was not established")
         elif step is Step.HANDLER and checkout.session is None:

@@ -99,7 +99,7 @@ class ClaimBuffer:
             return is_needed
 
     def remove_worker(self) -> None:
-        """Note that a worker could not be started."""
+        """Note that a worker could not be started, or is abandoned."""
         with self._lock:
             self._workers -= 1
 
@@ -145,7 +145,7 @@ class ClaimBuffer:
 
     def _is_current(self, queue: ClaimedQueue) -> bool:
         is_held = not self._is_closed and time.monotonic() < self._held_until[queue]
-        return is_held and queue.may_continue
+        return is_held and queue.may_continue and not queue.is_revoked
 
     def _schedule(self, queue: ClaimedQueue) -> None:
         if self._is_current(queue):

@@ -82,6 +82,11 @@ class DeliveryMonitor:
         """Return the state. One bad event must not stop traffic, so only an outage is not ready."""
         if not self.scheduler.is_alive:
             return ComponentHealth.not_live("the scheduler has stopped; see the log")
+        if self.scheduler.has_too_many_abandoned:
+            return ComponentHealth.not_live(
+                f"{self.scheduler.abandoned_handlers} abandoned handlers are still running: "
+                "restart the process, and give their network calls a timeout"
+            )
         if (since := self.scheduler.waiting_since) is not None:
             seconds = time.monotonic() - since
             return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
@@ -90,6 +95,7 @@ class DeliveryMonitor:
             "event(s) being retried": sum(backlog.retrying for backlog in self._backlogs),
             "dead letter(s)": sum(backlog.failed for backlog in self._backlogs),
             "slow handler(s)": len(self._slow_handlers()),
+            "abandoned handler(s)": self.scheduler.abandoned_handlers,
         }
         details = [f"{count} {what}" for what, count in counts.items() if count]
         return ComponentHealth.ready("; ".join(["running", *details]))

@@ -7,6 +7,7 @@
     RetryLater, an unknown event version        retry          no
     give_up_on, an invalid payload              dead letter    yes
     any other exception, a repeated crash       retry policy   yes
+    no turn in the rate limit, a skip           none           no
 
 The first line applies to a whole batch. After any other failure, a batch is split in halves until
 the failing event is alone.
@@ -28,15 +29,19 @@ from typing import NamedTuple
 
 import attrs
 
+from pragmatic_ddd.application.durable.calls import Callback, HandlerCall
 from pragmatic_ddd.application.durable.config import Retry, RetryLater
 from pragmatic_ddd.application.durable.handler_outages import HandlerOutages
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
+from pragmatic_ddd.application.durable.supervision import CallSupervisor, WorkerReplaced
+from pragmatic_ddd.application.durable.throttle import Throttle
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.consumption import is_unplaced
 from pragmatic_ddd.application.events.decoding_errors import is_invalid_event, outage_behind
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.message_context import current_delivery
+from pragmatic_ddd.application.metrics import report_throttling, report_timeout
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.domain.callables import is_true
 from pragmatic_ddd.domain.events import DomainEvent
@@ -45,6 +50,7 @@ from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     ClaimLostError,
     EventGapError,
+    HandlerTimeoutError,
     InboxUnavailableError,
     OutboxStoreError,
     UnknownEventTypeError,
@@ -78,6 +84,10 @@ class Item(NamedTuple):
     delivery: ClaimedDelivery
 
 
+class _NoTurnError(Exception):
+    """The rate limit allows no call during this claim."""
+
+
 def _delay_with_jitter(policy: Retry | Backoff, failures: int) -> dt.timedelta:
     return policy.delay(failures)
 
@@ -93,6 +103,7 @@ class DeliveryProcessor:
         on_failure: Called with each failed delivery, once its queue has the result.
         delay: Returns a policy's delay after a number of failures. By default, it has jitter.
         outages: The handlers that cannot reach the database.
+        supervisor: Runs and ends the calls.
     """
 
     store: IDeliveryStore
@@ -101,6 +112,8 @@ class DeliveryProcessor:
     on_failure: Callable[[Item, Exception], None] = lambda *_: None
     delay: Callable[[Retry | Backoff, int], dt.timedelta] = _delay_with_jitter
     outages: HandlerOutages = attrs.field(factory=HandlerOutages, init=False)
+    supervisor: CallSupervisor = attrs.field(factory=CallSupervisor, init=False)
+    _throttles: dict[str, Throttle] = attrs.field(factory=dict, init=False)
     _isolation: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     @property
@@ -108,11 +121,28 @@ class DeliveryProcessor:
         """Whether the caller is one of this processor's handlers."""
         return _running.get() is self
 
-    def process(self, subscriber: DurableSubscriber, batch: Sequence[Item]) -> bool:
-        """Handle a batch for one handler. Return whether an error has paused the subscriber."""
+    def throttled_until(self, subscriber: str) -> float:
+        """Return the monotonic time before which a subscriber's rate limit allows no call."""
+        throttle = self._throttles.get(subscriber)
+        return throttle.until if throttle else 0.0
+
+    def process(
+        self,
+        subscriber: DurableSubscriber,
+        batch: Sequence[Item],
+        replace_worker: Callback = lambda: None,
+    ) -> bool:
+        """Handle a batch for one handler. Return whether the subscriber is paused or throttled.
+
+        Raises:
+            WorkerReplaced: The handler was abandoned, and ``replace_worker`` has been called.
+        """
         first = batch[0]
         handler = subscriber.handlers[first.delivery.message.event_type]
-        attempt = _Attempt(self, subscriber, handler)
+        throttle = self._throttle_of(subscriber)
+        if throttle is not None:
+            batch = batch[: throttle.split_size]
+        attempt = _Attempt(self, subscriber, handler, throttle, replace_worker)
         if first.delivery.has_crashed:
             crash = RuntimeError("the process crashed or lost its lease while handling this event")
             attempt.fail(first, crash, attempt.counted(first.delivery))
@@ -120,11 +150,22 @@ class DeliveryProcessor:
             self._run_suspect(attempt, first)
         else:
             attempt.run(batch)
+        if attempt.is_throttled:
+            return True
         if first.queue.is_probe and not attempt.has_called and attempt.pause is None:
             attempt.pause = _retrying(dt.timedelta())  # probe with the next event
         if attempt.pause is not None or first.queue.is_probe:
             self._set_probe(subscriber, attempt.pause, was_paused=first.queue.is_probe)
         return attempt.pause is not None
+
+    def _throttle_of(self, subscriber: DurableSubscriber) -> Throttle | None:
+        name = subscriber.name
+        if subscriber.limiter is not None and name not in self._throttles:
+            report = functools.partial(report_throttling, self.metrics, name)
+            self._throttles.setdefault(
+                name, Throttle(subscriber.limiter, subscriber.workers, report)
+            )
+        return self._throttles.get(name)
 
     def _run_suspect(self, attempt: "_Attempt", item: Item) -> None:
         """Keep suspects apart, so that the one that crashes does not use the others' attempts."""
@@ -164,7 +205,10 @@ class _Attempt:
     processor: DeliveryProcessor
     subscriber: DurableSubscriber
     handler: DurableHandler
+    throttle: Throttle | None
+    replace_worker: Callback
     pause: DeliveryResult | None = None
+    is_throttled: bool = False
     has_called: bool = False
     saga_key: str | None = None
 
@@ -181,33 +225,64 @@ class _Attempt:
             queue.deadline = 0.0
             return
         self.run([item])
-        if queue.finished == finished and queue.result is None and not queue.unmarked:
+        if queue.finished == finished and not (queue.result or queue.unmarked or queue.is_revoked):
             # Without a result, the next claim would take the recorded start for a crash.
-            expired = ClaimLostError("the lease expired before the handler was called")
+            expired = ClaimLostError("the claim ended before the handler was called")
             self.fail(item, expired, self.waiting(item.delivery))
 
     def run(self, batch: Sequence[Item]) -> None:
         # Decoded for each call, because a failed one may have changed its events.
         events = self._decode(batch)
-        if not events or self.pause is not None:
+        if not events or self.pause is not None or self.is_throttled:
             return
         batch = list(events)
         started_at = time.monotonic()
+        call = HandlerCall(self.handler.timeout, may_repeat=self.throttle is None)
         try:
-            is_marked = contextvars.Context().run(self._call, events)
+            is_marked = self._supervise(call, events)
+        except _NoTurnError:
+            self.is_throttled = True
+            return
         except BaseException as raised:
-            if is_from_signal(raised):
+            if isinstance(raised, WorkerReplaced) or is_from_signal(raised):
                 raise
             error = as_failure(raised)
         else:
             if self.has_called:
                 self.processor.outages.clear(self.handler)
-            self._finish(batch, is_marked=is_marked)
+            # A handler may have caught its cancellation, and returned with its work unfinished.
+            if is_marked or call.interruption is None:
+                self._finish(batch, is_marked=is_marked)
             return
+        # Outside `except`, or later errors would chain to it.
+        if not isinstance(call.interruption, ClaimLostError):
+            self._after_failed_call(call, events, error, started_at)
+
+    def _supervise(self, call: HandlerCall, events: dict[Item, DomainEvent]) -> bool:
+        supervisor = self.processor.supervisor
+        function = functools.partial(self._call, call, events)
+        queues = {item.queue for item in events}
+        # A suspect's worker holds a lock, so it must not be abandoned with its handler.
+        if self.handler.timeout or next(iter(events)).delivery.is_suspect:
+            return supervisor.run_beside_worker(call, function, queues, self.subscriber)
+        return supervisor.run_in_worker(call, function, queues, self.replace_worker)
+
+    def _after_failed_call(
+        self,
+        call: HandlerCall,
+        events: dict[Item, DomainEvent],
+        error: Exception,
+        started_at: float,
+    ) -> None:
+        batch = list(events)
+        if isinstance(error, HandlerTimeoutError):
+            report_timeout(self.processor.metrics, self.subscriber.name)
+            if call.is_committing and len(batch) > 1:  # its halves could repeat committed events
+                error = ClaimLostError(f"the batch may have been committed: {error}")
         if self.handler.saga_key is not None:
             with contextlib.suppress(Exception):  # the call has then failed with the same error
                 self.saga_key = str(self.handler.saga_key(events[batch[0]]))
-        self._handle_failure(batch, error)  # outside `except`, or later errors would chain to it
+        self._handle_failure(batch, error)
         if isinstance(error, InboxUnavailableError) and (result := batch[0].queue.result):
             self.processor.outages.record(self.handler, started_at, result.retry_in)
         else:
@@ -275,7 +350,7 @@ class _Attempt:
         else:  # a custom serializer may need another service, as a handler does
             self._handle_failure([item], outage_behind(error) or error)
 
-    def _call(self, events: dict[Item, DomainEvent]) -> bool:
+    def _call(self, call: HandlerCall, events: dict[Item, DomainEvent]) -> bool:
         deliveries = [item.delivery for item in events]
         wanted = list(events.values())
         _running.set(self.processor)
@@ -286,10 +361,18 @@ class _Attempt:
                     event for event in events.values() if is_true("condition", condition(event))
                 ]
             )
+        if wanted and self.throttle is not None:
+            with call.paused():
+                has_turn = self.throttle.wait_for_turn()
+            if not has_turn or not all(item.queue.may_continue for item in events):
+                raise _NoTurnError
+            self.throttle.split_size = None
+        call.check()
         self.has_called = bool(wanted)
         is_marked = bool(wanted) and self.handler.call(wanted, deliveries)
-        for event in wanted:
-            self.processor.metrics.consumed(event.event_type, self.subscriber.name)
+        if is_marked or call.interruption is None:
+            for event in wanted:
+                self.processor.metrics.consumed(event.event_type, self.subscriber.name)
         return is_marked
 
     def _finish(self, batch: Sequence[Item], *, is_marked: bool) -> None:
@@ -325,8 +408,10 @@ class _Attempt:
                 len(batch),
                 error_line(error),
             )
-            self.run(batch[: len(batch) // 2])
-            self.run(batch[len(batch) // 2 :])
+            for half in (batch[: len(batch) // 2], batch[len(batch) // 2 :]):
+                if self.throttle is not None and not self.is_throttled:
+                    self.throttle.split_size = len(half)
+                self.run(half)
         elif isinstance(error, RetryLater):
             self.fail(first, error, _retrying(max(error.after, _MIN_RETRY_LATER)))
         elif isinstance(error, retry.give_up_on) or is_unplaced(

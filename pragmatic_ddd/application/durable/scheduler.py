@@ -15,6 +15,7 @@ from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.durable.processing import WAIT_BACKOFF, DeliveryProcessor, Item
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
+from pragmatic_ddd.application.durable.supervision import WorkerReplaced
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Reminder
@@ -72,7 +73,6 @@ class DeliveryScheduler:
         # A tick sends no statement. It notices the claims of ``submit`` in time to renew them.
         self._idle_tick = min(_IDLE_TICK_SECONDS, config.lease.total_seconds() / 4)
         self._claiming_on_insert = threading.Lock()
-        self._starting_workers = threading.Lock()
         self._woken: set[str] = set()
         self._to_release: list[ClaimedQueue] = []
         self._is_releasing = False
@@ -95,6 +95,16 @@ class DeliveryScheduler:
     def waiting_since(self) -> float | None:
         """The monotonic time since which it or a handler has been unable to use the database."""
         return self.failing_since or self._processor.outages.failing_since()
+
+    @property
+    def abandoned_handlers(self) -> int:
+        """The number of abandoned handlers that have not returned yet."""
+        return self._processor.supervisor.abandoned_count
+
+    @property
+    def has_too_many_abandoned(self) -> bool:
+        """Whether only a restart can free enough threads."""
+        return self.abandoned_handlers > self._config.max_abandoned_handlers
 
     def start(self) -> None:
         """Start the thread."""
@@ -165,6 +175,7 @@ class DeliveryScheduler:
             for name, buffer in self._buffers.items()
             if not event_types.isdisjoint(buffer.subscriber.handlers)
             and not self._is_claim_due(name)  # new events must not keep overtaking a backlog
+            and self._processor.throttled_until(name) <= time.monotonic()
             and (limit := buffer.idle_capacity())
         ]
 
@@ -253,6 +264,7 @@ class DeliveryScheduler:
         held = [queue for queue in (*held, *self._to_release) if queue.deadline]
         if any(queue.deadline < soon for queue in held):
             self._store.renew(held)
+        self._processor.supervisor.end_revoked()
 
     def _release(self) -> None:
         self._is_releasing = self._has_claims()
@@ -276,6 +288,8 @@ class DeliveryScheduler:
     def _claim(self) -> None:
         while self._woken:
             self._claim_at[self._woken.pop()] = 0.0
+        for name, claim_at in self._claim_at.items():
+            self._claim_at[name] = max(claim_at, self._processor.throttled_until(name))
         now = time.monotonic()
         is_poll_due = self._poll_at <= now
         requests = [
@@ -308,8 +322,7 @@ class DeliveryScheduler:
             if not buffer.add_worker():
                 return
             try:
-                with self._starting_workers:
-                    subscriber.workers.start(f"subscriber {subscriber.name}", work)
+                subscriber.workers.start(f"subscriber {subscriber.name}", work)
             except RuntimeError:
                 buffer.remove_worker()
                 raise
@@ -319,9 +332,12 @@ class DeliveryScheduler:
         is_deferred = False
         batches = 0
         while batch := buffer.take():
+            replace_worker = functools.partial(self._replace_worker, buffer, batch)
             try:
-                if self._processor.process(buffer.subscriber, batch):
+                if self._processor.process(buffer.subscriber, batch, replace_worker):
                     buffer.expire()
+            except WorkerReplaced:
+                return
             except BaseException as error:  # the worker's outermost frame
                 _logger.exception("subscriber %r: unexpected error; retrying", name)
                 result = DeliveryResult(
@@ -338,6 +354,13 @@ class DeliveryScheduler:
             is_deferred = batches == 1 and all(self._may_defer(item.queue) for item in batch)
         if not is_deferred:
             self._wake_up.notify()
+
+    def _replace_worker(self, buffer: ClaimBuffer, batch: Sequence[Item]) -> None:
+        """Take the batch and the place of a worker whose handler is abandoned."""
+        buffer.expire()
+        buffer.put_back(batch)
+        buffer.remove_worker()
+        self._wake_up.notify()
 
     def _may_defer(self, queue: ClaimedQueue) -> bool:
         """Return whether the release of a queue can wait for the next tick."""

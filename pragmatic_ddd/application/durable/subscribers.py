@@ -1,6 +1,8 @@
 """What the scheduler needs to know about a durable subscriber."""
 
+import concurrent.futures
 import datetime as dt
+import threading
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Protocol, TypeVar
 
@@ -20,10 +22,13 @@ class IWorkers(Protocol):
     """Runs a subscriber's workers, as threads or as tasks of an event loop."""
 
     def start(self, name: str, work: Callable[[], None]) -> None:
-        """Start a worker, or raise ``RuntimeError``. One thread at a time calls this."""
+        """Start a worker, or raise ``RuntimeError``."""
 
     def blocking(self, function: Callable[[], T]) -> T:
         """Call a blocking function from a worker."""
+
+    def wait(self, future: "concurrent.futures.Future[None]", seconds: float) -> None:
+        """Wait in a worker until the future is done or the time is up."""
 
     def close(self) -> None:
         """Stop idle threads."""
@@ -34,14 +39,20 @@ class ThreadWorkers:
     """Runs each worker in a thread; see ``IWorkers``."""
 
     _threads: ReusedThreads = attrs.field(factory=ReusedThreads, init=False)
+    _starting: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def start(self, name: str, work: Callable[[], None]) -> None:
         """Start a worker in an idle thread, or in a new one."""
-        self._threads.start(Task(name, work))
+        with self._starting:
+            self._threads.start(Task(name, work))
 
     def blocking(self, function: Callable[[], T]) -> T:
         """Call the function in the worker's own thread."""
         return function()
+
+    def wait(self, future: "concurrent.futures.Future[None]", seconds: float) -> None:
+        """Block the worker's thread."""
+        concurrent.futures.wait([future], seconds)
 
     def close(self) -> None:
         """Stop idle threads."""

@@ -1,0 +1,73 @@
+"""Ends the transaction of an abandoned handler, and gives its place in the pool to others."""
+
+import asyncio
+import contextlib
+import contextvars
+import sqlite3
+import threading
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from pragmatic_ddd.application.durable.calls import HandlerCall
+from pragmatic_ddd.application.threads import start_thread
+from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
+from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import TransactionWatch
+
+_SQLITE_STATEMENT_SECONDS = 0.5
+
+
+class HeldConnection:
+    """The connection of a running handler. It is created in that handler's thread or task."""
+
+    def __init__(
+        self, connection: sa.Connection, watch: TransactionWatch, call: HandlerCall
+    ) -> None:
+        self._connection = connection
+        self._pooled = connection.connection
+        self._driver_connection: Any = self._pooled.driver_connection
+        self._is_sqlite = connection.dialect.name == "sqlite"
+        self._loop = asyncio.get_running_loop() if connection.dialect.is_async else None
+        self._watch = watch
+        self._call = call
+
+    def take_away(self) -> None:
+        """Release its locks, from another thread."""
+        if has_single_connection(self._connection.engine):
+            return  # it holds the whole database
+        if self._loop is not None:
+            closing = greenlet_spawn(self._close_on_loop)
+            contextvars.Context().run(asyncio.run_coroutine_threadsafe, closing, self._loop)
+            return
+        # After its COMMIT, the thread may be returning the connection to the pool by itself.
+        if self._pooled.is_valid and not self._call.is_committing:
+            self._pooled.detach()
+            if self._is_sqlite:
+                _roll_back_sqlite(self._driver_connection)
+        if self._watch.disconnect():
+            # A server that is executing a statement does not notice the closed socket.
+            start_thread("inbox-terminate", self._watch.terminate_session)
+
+    def _close_on_loop(self) -> None:
+        if self._connection.closed:
+            return
+        if self._is_sqlite:
+            await_only(self._driver_connection.interrupt())
+        self._connection.invalidate()
+        self._watch.terminate_session()
+
+
+def _roll_back_sqlite(connection: sqlite3.Connection) -> None:
+    """Closing it could crash a running statement, and a rollback alone would enable autocommit."""
+    interruption = threading.Timer(_SQLITE_STATEMENT_SECONDS, connection.interrupt)
+    interruption.start()
+    try:
+        # It waits for a running statement, and may be interrupted together with that.
+        with contextlib.suppress(sqlite3.OperationalError):
+            connection.execute("PRAGMA query_only = ON")
+    finally:
+        interruption.cancel()
+        interruption.join()
+    connection.execute("PRAGMA query_only = ON")
+    connection.rollback()

@@ -1,0 +1,159 @@
+"""One call of a handler, which a timeout or an operator can end.
+
+::
+
+    running ── interrupt ──▶ interrupted ── abandon ──▶ abandoned
+       └─────────────────────────┴──── the handler returns ──▶ ended
+
+An interrupted call can no longer commit, and its task is cancelled. A thread cannot be stopped, so
+abandoning it takes its connection and its worker away instead.
+"""
+
+import contextlib
+import datetime as dt
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextvars import ContextVar
+
+from pragmatic_ddd.application.durable.call_stacks import CallStack
+from pragmatic_ddd.application.durable.config import RetryLater
+from pragmatic_ddd.errors import ClaimLostError, HandlerTimeoutError
+
+_logger = logging.getLogger(__name__)
+
+# How long a cancelled task may take to clean up.
+_CANCEL_SECONDS = 2.0
+
+Callback = Callable[[], object]
+
+
+class HandlerCall:
+    """Connects the stages around a handler with the thread that may end the call. Thread-safe.
+
+    Attributes:
+        stack: Finds out where the handler is.
+        settled: Gets a result once the call has ended or is abandoned.
+        interruption: Why the call was interrupted, if it was.
+        is_committing: Whether its COMMIT may have been sent.
+    """
+
+    def __init__(self, timeout: dt.timedelta | None, *, may_repeat: bool) -> None:
+        self.stack = CallStack()
+        self.settled: Future[None] = Future()
+        self.interruption: Exception | None = None
+        self.is_committing = False
+        self.is_abandoned = False
+        self.has_ended = False
+        self._seconds = math.inf if timeout is None else timeout.total_seconds()
+        self._deadline = time.monotonic() + self._seconds
+        self._paused_at: float | None = None
+        self._may_repeat = may_repeat
+        self._has_entered = False
+        self._cancellations: list[Callback] = []
+        self._releases: list[Callback] = []
+        self._lock = threading.RLock()
+
+    def remaining_seconds(self) -> float:
+        """Return the time until the timeout, if the clock runs from now on."""
+        with self._lock:
+            return self._deadline - (self._paused_at or time.monotonic())
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Stop the clock during a wait that is not the handler's fault."""
+        with self._lock:
+            self.check()
+            paused_at = time.monotonic()
+            self._paused_at = paused_at
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._deadline += time.monotonic() - paused_at
+                self._paused_at = None
+
+    def check(self) -> None:
+        """Raise if the call is interrupted, or has timed out unnoticed on a blocked event loop."""
+        if self.interruption is not None:
+            raise ClaimLostError(f"this call can no longer use its session: {self.interruption}")
+        if not self.has_ended and self.remaining_seconds() <= 0:
+            raise self.timeout_error()
+
+    def enter_handler(self) -> None:
+        """Note that the user's function is about to be called."""
+        self.check()
+        if self._has_entered and not self._may_repeat:
+            raise RetryLater(dt.timedelta())  # after a conflict, it needs a new turn
+        self._has_entered = True
+        self.is_committing = False
+
+    def begin_commit(self) -> None:
+        """Raise unless the COMMIT may be sent."""
+        with self._lock:
+            self.check()
+            self.is_committing = True
+
+    def on_interrupt(self, cancel: Callback) -> contextlib.AbstractContextManager[None]:
+        """Call ``cancel`` if the call is interrupted during the block. It must not block."""
+        return self._registered(self._cancellations, cancel)
+
+    def on_abandon(self, release: Callback) -> contextlib.AbstractContextManager[None]:
+        """Call ``release`` if the call is abandoned during the block, whose end waits for it."""
+        return self._registered(self._releases, release)
+
+    def timeout_error(self) -> HandlerTimeoutError:
+        """Return an error whose traceback is the handler's current stack."""
+        location, traceback = self.stack.capture()
+        message = f"the handler did not finish within {self._seconds:g} s{location}"
+        return HandlerTimeoutError(message).with_traceback(traceback)
+
+    def interrupt(self, reason: Exception) -> float:
+        """Forbid a commit, and cancel its task. Return the seconds to wait before ``abandon``."""
+        with self._lock:
+            if self.interruption is None and not self.has_ended:
+                self.interruption = reason
+                _call_all(self._cancellations)
+            return _CANCEL_SECONDS if self._cancellations else 0.0
+
+    def abandon(self) -> bool:
+        """Free what an interrupted call holds. Return false if it is already settled."""
+        with self._lock:
+            if self.settled.done():
+                return False
+            self.is_abandoned = True
+            _call_all(self._releases)
+            self.settled.set_result(None)
+            return True
+
+    def end(self) -> None:
+        """Note that the handler has returned or raised."""
+        with self._lock:
+            self.has_ended = True
+            if not self.is_abandoned:
+                self.settled.set_result(None)
+
+    @contextlib.contextmanager
+    def _registered(self, callbacks: list[Callback], callback: Callback) -> Iterator[None]:
+        with self._lock:
+            self.check()
+            callbacks.append(callback)
+        try:
+            yield
+        finally:
+            with self._lock:
+                callbacks.remove(callback)
+
+
+current_call: ContextVar[HandlerCall | None] = ContextVar("handler_call", default=None)
+
+
+def _call_all(callbacks: list[Callback]) -> None:
+    for callback in reversed(callbacks):
+        try:
+            callback()
+        except Exception:  # the others must still run
+            _logger.exception("failed to free a resource of an interrupted handler")

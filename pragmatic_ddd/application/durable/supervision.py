@@ -1,0 +1,113 @@
+"""Runs handler calls, and ends those that time out or that an operator skips."""
+
+import concurrent.futures
+import contextlib
+import contextvars
+import functools
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+from pragmatic_ddd.application.durable.calls import Callback, HandlerCall, current_call
+from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
+from pragmatic_ddd.application.threads import start_thread
+from pragmatic_ddd.errors import ClaimLostError
+from pragmatic_ddd.ports.deliveries import ClaimedQueue
+
+_MIN_WAIT_SECONDS = 0.01  # the remaining time does not shrink while the clock is stopped
+_MAX_WAIT_SECONDS = 60.0
+
+
+class WorkerReplaced(BaseException):
+    """Ends a worker whose abandoned handler has returned. Its queues are no longer its own."""
+
+
+class _Running(NamedTuple):
+    queues: Collection[ClaimedQueue]
+    on_abandoned: Callback
+
+
+class CallSupervisor:
+    """Knows the running calls of a process. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._running: dict[HandlerCall, _Running] = {}
+
+    @property
+    def abandoned_count(self) -> int:
+        """The number of abandoned handlers that have not returned yet."""
+        return sum(call.is_abandoned for call in self._running.copy())
+
+    def run_in_worker(
+        self,
+        call: HandlerCall,
+        function: Callable[[], bool],
+        queues: Collection[ClaimedQueue],
+        replace_worker: Callback,
+    ) -> bool:
+        """Run a call without a timeout, which needs no second thread."""
+        try:
+            return self._run(call, function, _Running(queues, replace_worker))
+        finally:
+            if call.is_abandoned:
+                raise WorkerReplaced
+
+    def run_beside_worker(
+        self,
+        call: HandlerCall,
+        function: Callable[[], bool],
+        queues: Collection[ClaimedQueue],
+        subscriber: DurableSubscriber,
+    ) -> bool:
+        """Run a call in another thread or task, and raise its ``interruption`` if it gets one."""
+        workers = subscriber.workers
+        outcome: concurrent.futures.Future[bool] = concurrent.futures.Future()
+
+        def record_outcome() -> bool:
+            try:
+                outcome.set_result(function())
+            except BaseException as error:  # noqa: BLE001  # raised in the worker
+                outcome.set_exception(error)
+            return True
+
+        def run() -> None:
+            self._run(call, record_outcome, _Running(queues, lambda: None))
+
+        try:
+            workers.start(f"handler {subscriber.name}", run)
+        except RuntimeError as error:  # not the event's fault, so it must use no attempt
+            raise ClaimLostError(f"the handler could not be started: {error}") from error
+        while not call.settled.done():
+            if (seconds := call.remaining_seconds()) > 0:
+                workers.wait(call.settled, min(max(seconds, _MIN_WAIT_SECONDS), _MAX_WAIT_SECONDS))
+            else:
+                workers.wait(call.settled, call.interrupt(call.timeout_error()))
+                workers.blocking(call.abandon)
+        if call.interruption is not None:
+            raise call.interruption
+        return outcome.result()
+
+    def end_revoked(self) -> None:
+        """End the calls whose events an operator is skipping. Never blocks."""
+        for call, running in self._running.copy().items():
+            if call.interruption is None and any(queue.is_revoked for queue in running.queues):
+                end = functools.partial(_end, call, running.on_abandoned)
+                with contextlib.suppress(RuntimeError):  # the next round tries again
+                    start_thread("durable-skip", end)
+
+    def _run(self, call: HandlerCall, function: Callable[[], bool], running: _Running) -> bool:
+        context = contextvars.Context()
+        context.run(current_call.set, call)
+        call.stack.follow_thread()
+        self._running[call] = running
+        try:
+            return context.run(function)
+        finally:
+            del self._running[call]
+            call.end()
+
+
+def _end(call: HandlerCall, on_abandoned: Callback) -> None:
+    seconds = call.interrupt(ClaimLostError("an operator has skipped its event"))
+    concurrent.futures.wait([call.settled], seconds)
+    if call.abandon():
+        on_abandoned()
