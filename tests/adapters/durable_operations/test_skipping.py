@@ -1,20 +1,31 @@
 """Skipping pending and running events."""
 
+import asyncio
 import os
+import threading
 import types
 
 import pytest
+from sqlalchemy import orm
 
 from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, claim_revocation, delivery_changes
+from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,
+    PATIENCE,
     TABLES,
+    Note,
+    Step,
+    an_app,
     change,
+    notes,
     on_every_database,
     on_servers,
     pass_time,
+    publish,
     rows,
+    states,
 )
 from tests.adapters.durable.store_steps import claim, events, finish, labels
 
@@ -146,3 +157,54 @@ def test_the_holder_of_the_sqlite_write_lock_is_named(shop, queue):
         shop.store.complete_in(handler, queue.deliveries[:1])
         with pytest.raises(OutboxStoreError, match=f":{os.getpid()}. SQLite has only one writer"):
             shop.ship.skip(["a1"], **WHY)
+
+
+@on_every_database
+def test_a_thread_that_wakes_after_its_skip_commits_nothing(new_engine, database):
+    app = an_app(new_engine(), {"durable.lease": "1s", "durable.poll-interval": "50ms"})
+    hanging = []
+    wake = threading.Event()
+    has_woken = threading.Event()
+
+    @app.subscriber("ship")
+    def ship(event: Step, session: orm.Session) -> None:
+        if event.label == "a1":
+            if database.dialect.name != "sqlite":
+                session.add(Note(label="before the hang"))
+                session.flush()
+            hanging.append(event.event_id)
+            wake.wait(PATIENCE.total_seconds())
+            has_woken.set()
+        session.add(Note(label=event.label))
+
+    with app:
+        publish(app, "a1 a2")
+        eventually(lambda: hanging)
+        assert app.subscribers.named("ship").skip(hanging, **WHY) == 1
+        eventually(lambda: notes(database) == ["a2"])
+        wake.set()
+        eventually(has_woken.is_set)
+
+    assert notes(database) == ["a2"]
+    assert states(database) == [("SKIPPED", 0), ("DONE", 0)]
+    assert len(hanging) == 1
+
+
+def test_a_skip_cancels_an_async_handler(new_engine):
+    app = an_app(new_engine(), {"durable.lease": "1s"})
+    hanging = []
+    is_cancelled = threading.Event()
+
+    @app.subscriber("ship")
+    async def ship(event: Step) -> None:
+        hanging.append(event.event_id)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            is_cancelled.set()
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: hanging)
+        assert app.subscribers.named("ship").skip(hanging, **WHY) == 1
+        eventually(is_cancelled.is_set)
