@@ -256,6 +256,9 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
     def _declare(self, subscription: Declaration) -> None:
         self._subscriptions.add(subscription)
 
+    def _define_tables(self, subscription: Declaration) -> None:
+        self._subscriptions.define_tables(subscription)
+
     def recurring(
         self,
         name: str,

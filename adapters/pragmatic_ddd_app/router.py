@@ -35,6 +35,9 @@ class DeclaresSubscribers(ABC):
     @abstractmethod
     def _declare(self, subscription: Declaration) -> None: ...
 
+    def _define_tables(self, subscription: Declaration) -> None:  # noqa: B027  # a router has none
+        """Add the tables that a router's new subscriber needs, before a migration reads them."""
+
     def subscriber(
         self,
         name: str,
@@ -182,6 +185,8 @@ class Router(DeclaresSubscribers):
 
     def _declare(self, subscription: Declaration) -> None:
         self._subscriptions.append(attrs.evolve(subscription, middleware=self._middleware))
+        for application in self._applications:
+            application._define_tables(subscription)  # noqa: SLF001
 
 
 def checked_routers(routers: object) -> list[Router]:

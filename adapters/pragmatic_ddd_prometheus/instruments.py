@@ -83,6 +83,12 @@ class Instruments:
             "Time during which at least one message of a consumer was held up.",
             ["group", "reason"],
         )
+        self.timeouts = counter(
+            "handler_timeouts", "Calls that exceeded their timeout.", ["subscriber"]
+        )
+        self.throttled = counter(
+            "subscriber_throttled_seconds", "Time spent waiting for a rate limit.", ["subscriber"]
+        )
         self.subscriber_gauges = SubscriberGauges(gauge)
         self.timers_fired = counter("timers_fired", "Fired timers.", ["kind", "event_type"])
         self.timer_lateness = Histogram(

@@ -128,6 +128,14 @@ class PrometheusMetrics(IEventMetrics):
         """Add time during which a consumer's messages were held up."""
         self._instruments.stalled.labels(group, reason).inc(seconds)
 
+    def handler_timed_out(self, subscriber: str) -> None:
+        """Count a call that has exceeded its timeout."""
+        self._instruments.timeouts.labels(subscriber).inc()
+
+    def subscriber_throttled(self, subscriber: str, seconds: float) -> None:
+        """Add time that a subscriber waits for its rate limit."""
+        self._instruments.throttled.labels(subscriber).inc(seconds)
+
     def subscriber_backlogs(self, group: str, backlogs: Sequence[SubscriberBacklog]) -> None:
         """Record the backlogs of all durable subscribers of a group."""
         self._instruments.subscriber_gauges.record(group, backlogs, self._combined)

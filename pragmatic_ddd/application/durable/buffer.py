@@ -7,6 +7,7 @@
 
 A fast subscriber claims ahead, which saves transactions. No claim is continued for more than a
 second, so that a slow handler does not keep work from other processes, and a pause takes effect.
+Skipping a claimed event relies on that limit too.
 """
 
 import heapq
@@ -31,6 +32,10 @@ class ClaimBuffer:
     def __init__(self, subscriber: DurableSubscriber) -> None:
         self.subscriber = subscriber
         self._batch_size = max(handler.batch_size for handler in subscriber.handlers.values())
+        # An event could be superseded while it waits here.
+        self._claims_ahead = not any(
+            handler.latest_only for handler in subscriber.handlers.values()
+        )
         self._held_until: dict[ClaimedQueue, float] = {}  # the ready and running queues
         self._ready: list[tuple[int, int, ClaimedQueue]] = []
         self._ready_deliveries = 0
@@ -66,7 +71,11 @@ class ClaimBuffer:
             idle = self._idle_workers()
             stalled = time.monotonic() - _MAX_HOLD_SECONDS
             ahead = 0
-            if pace and (idle or next(reversed(self._running.values()), 0.0) > stalled):
+            if (
+                self._claims_ahead
+                and pace
+                and (idle or next(reversed(self._running.values()), 0.0) > stalled)
+            ):
                 ahead = min(int(concurrency * _PREFETCH_SECONDS / pace), self._max_prefetch)
             if not idle and self._ready_deliveries >= ahead // 2:
                 return 0

@@ -443,7 +443,9 @@ class _Attempt:
         is_dead = result.status is DeliveryStatus.FAILED
         self.processor.metrics.consume_failed(message.event_type, name, final=is_dead)
         is_first = not (delivery.attempts if result.counted else delivery.failures)
-        if is_dead:
+        if is_dead and self.handler.latest_only:
+            outcome = "dead-lettered it; a later event of the same type supersedes it"
+        elif is_dead:
             outcome = "dead-lettered it; later events of its aggregate wait for a replay or skip"
         else:
             used = f"attempt {delivery.attempts + 1} of {self.handler.retry.attempts}"

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.rate_limiter import TurnRequest
 from pragmatic_ddd.errors import OutboxSchemaError
-from pragmatic_ddd_app import RateLimit
+from pragmatic_ddd_app import RateLimit, Router
 from pragmatic_ddd_sqlalchemy import rate_limit_ddl, rate_limit_table, validate_schema
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.durable.turn_schedule import SqlAlchemyTurnSchedule
@@ -105,3 +105,11 @@ def test_only_a_consumer_with_a_rate_limit_needs_the_table(new_engine, tmp_path)
 def test_an_invalid_limit_is_rejected(calls, per, error, message):
     with pytest.raises(error, match=message):
         RateLimit(calls, per=per)
+
+
+def test_a_router_adds_the_table_after_its_application_was_created(new_engine):
+    metadata = sa.MetaData()
+    router = Router()
+    app = an_app(new_engine(), metadata=metadata, routers=[router])
+    router.subscriber("mail", event_type=Step, rate_limit=RateLimit(1, HOUR))(lambda _: None)
+    assert metadata.tables[TABLE.name] in app.tables

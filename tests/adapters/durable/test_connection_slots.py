@@ -1,0 +1,51 @@
+"""Subscribers cannot starve each other of connections."""
+
+import threading
+
+import pytest
+from sqlalchemy import orm
+
+from tests.adapters.app.shop import eventually
+from tests.adapters.durable.service import (
+    PATIENCE,
+    Echo,
+    Note,
+    Step,
+    an_app,
+    notes,
+    on_postgresql,
+    publish,
+)
+
+
+@on_postgresql
+@pytest.mark.parametrize(("pool_size", "hanging_handlers"), [(3, 2), (6, 4)])
+def test_hanging_subscribers_leave_a_connection_to_another(
+    new_engine, database, monkeypatch, pool_size, hanging_handlers
+):
+    monkeypatch.setattr("pragmatic_ddd_app.durable.connection_slots._SLOW_SECONDS", 0.05)
+    app = an_app(new_engine(pool_size=pool_size, max_overflow=0))
+    connected = []
+    may_return = threading.Event()
+
+    def hang(event: Step, session: orm.Session):
+        connected.append(session.connection())
+        may_return.wait(PATIENCE.total_seconds())
+
+    for name in ("reserve", "reorder"):
+        app.subscriber(name, concurrency=4)(hang)
+
+    @app.subscriber("invoice")
+    def invoice(event: Echo, session: orm.Session):
+        session.add(Note(label=event.label))
+
+    with app:
+        try:
+            publish(app, "a1 b1 c1 d1")
+            eventually(lambda: len(connected) == hanging_handlers)
+            publish(app, "z1", Echo)
+            eventually(lambda: notes(database) == ["z1"])
+            assert len(connected) == hanging_handlers
+        finally:
+            may_return.set()
+        eventually(lambda: len(connected) == 8)

@@ -1,0 +1,241 @@
+"""A handler that exceeds its timeout fails, frees what it holds, and commits nothing."""
+
+import asyncio
+import contextlib
+import datetime as dt
+import threading
+import time
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
+from pragmatic_ddd.errors import HandlerTimeoutError, SubscriptionError
+from pragmatic_ddd_app import Retry
+from pragmatic_ddd_local import CountingMetrics
+from tests.adapters.app.shop import eventually
+from tests.adapters.durable.service import (
+    HOUR,
+    MILLISECOND,
+    PATIENCE,
+    Note,
+    Step,
+    an_app,
+    notes,
+    on_every_database,
+    publish,
+    rows,
+    states,
+)
+
+ONCE = Retry(attempts=1)
+ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
+SLOW_QUERIES = {
+    "postgresql": "SELECT pg_sleep(60)",
+    "mysql": "SELECT SLEEP(60)",
+    "sqlite": """WITH RECURSIVE numbers (n) AS (
+        SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT 500000000
+    ) SELECT count(*) FROM numbers""",
+}
+
+
+@pytest.fixture
+def time_out(monkeypatch):
+    """Make the caller time out soon. Other calls have an hour, in case the machine is slow."""
+    monkeypatch.setattr("pragmatic_ddd.application.durable.supervision._MAX_WAIT_SECONDS", 0.02)
+    monkeypatch.setattr("pragmatic_ddd.application.durable.calls._CANCEL_SECONDS", 0.2)
+
+    def shorten():
+        current_call.get()._deadline = time.monotonic() + 0.1
+
+    return shorten
+
+
+@pytest.fixture
+def wake():
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+def has_abandoned_handler(app):
+    return "abandoned" in str(app.health().as_dict())
+
+
+@on_every_database
+@pytest.mark.parametrize("hangs", ["before its session", "with locks", "in a query"])
+def test_a_hung_thread_frees_its_connection_and_commits_nothing(
+    new_engine, database, time_out, wake, hangs
+):
+    pool = {} if database.dialect.name == "sqlite" else {"pool_size": 1, "max_overflow": 0}
+    app = an_app(new_engine(**pool))
+
+    @app.subscriber("pdf", timeout=HOUR, retry=ONCE)
+    def render(event: Step, session: orm.Session):
+        insert = sa.insert(Note).values(label=event.label)
+        if event.label == "b1" or hangs != "before its session":
+            session.execute(insert.values(id=1000))
+        if event.label == "b1":
+            return
+        time_out()
+        with contextlib.suppress(Exception):
+            if hangs == "in a query":
+                session.execute(sa.text(SLOW_QUERIES[database.dialect.name]))
+        wake.wait(PATIENCE.total_seconds())
+        for step in (lambda: session.execute(insert), session.commit, session.rollback) * 2:
+            with contextlib.suppress(Exception):
+                step()
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("FAILED", 1)])
+        publish(app, "b1")
+        eventually(lambda: notes(database) == ["b1"])
+        assert has_abandoned_handler(app)
+        wake.set()
+        eventually(lambda: not has_abandoned_handler(app))
+
+    assert notes(database) == ["b1"]
+    assert states(database) == [("FAILED", 1), ("DONE", 0)]
+
+
+@on_every_database
+@pytest.mark.parametrize("reaction", ["hangs in a query", "returns", "keeps running"])
+def test_a_hung_task_is_cancelled_and_commits_nothing(database, time_out, wake, reaction):
+    name = database.dialect.name
+    app = an_app(create_async_engine(database.url.set(drivername=f"{name}+{ASYNC_DRIVERS[name]}")))
+
+    @app.subscriber("pdf", timeout=HOUR, retry=ONCE)
+    async def render(event: Step, session: AsyncSession):
+        await session.execute(sa.insert(Note).values(id=1000, label=event.label))
+        if event.label == "b1":
+            return
+        time_out()
+        if reaction == "hangs in a query":
+            await session.execute(sa.text(SLOW_QUERIES[name]))
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        if reaction == "keeps running":
+            await asyncio.to_thread(wake.wait, PATIENCE.total_seconds())
+
+    async def publish_and_wait(label, expected_states):
+        async with app.session() as session, session.begin():
+            event = Step(aggregate_id=label[0], label=label)
+            app.outbox.recorder(session).record("order", label[0], event)
+        await asyncio.to_thread(eventually, lambda: states(database) == expected_states)
+
+    async def run():
+        async with app.lifespan():
+            await publish_and_wait("a1", [("FAILED", 1)])
+            await publish_and_wait("b1", [("FAILED", 1), ("DONE", 0)])
+            wake.set()
+            await asyncio.to_thread(eventually, lambda: not has_abandoned_handler(app))
+
+    asyncio.run(run())
+
+    assert notes(database) == ["b1"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_error_shows_where_the_handler_was(app, database, time_out, wake, is_async):
+    def call_renderer():
+        time_out()
+        wake.wait(PATIENCE.total_seconds())
+
+    async def await_renderer():
+        time_out()
+        await asyncio.Event().wait()
+
+    async def render(event):
+        await await_renderer()
+
+    handler = render if is_async else lambda _: call_renderer()
+    app.subscriber("pdf", event_type=Step, timeout=HOUR, retry=ONCE)(handler)
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("FAILED", 1)])
+
+    ((error, traceback),) = rows(database, "SELECT last_error, traceback FROM durable_delivery")
+    assert error.startswith("HandlerTimeoutError: the handler did not finish within 3600 s")
+    assert f"_renderer ({__file__}:" in error
+    assert ".wait(" in traceback
+
+
+def test_timeouts_follow_the_retry_policy_and_too_many_threads_fail_liveness(
+    new_engine, database, time_out, wake
+):
+    metrics = CountingMetrics()
+    settings = {"durable.handler-timeout": "1h", "durable.max-abandoned-handlers": 1}
+    app = an_app(new_engine(), settings, metrics=metrics)
+    was_live = []
+
+    @app.subscriber("pdf", retry=Retry(attempts=2, first_delay=MILLISECOND))
+    def render(event: Step):
+        was_live.append(app.health().is_live)
+        time_out()
+        wake.wait(PATIENCE.total_seconds())
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("FAILED", 2)])
+        assert was_live == [True, True]
+        assert not app.health().is_live
+        wake.set()
+        eventually(lambda: app.health().is_live)
+
+    assert states(database) == [("FAILED", 2)]
+    assert metrics.count("handler_timed_out", subscriber="pdf") == 2
+
+
+@on_every_database
+@pytest.mark.parametrize("labels", ["a1", "a1 a2 b1"])
+def test_a_call_that_has_committed_is_not_retried(app, database, time_out, wake, labels):
+    handled = []
+
+    def hang(_session):
+        time_out()
+        wake.wait(PATIENCE.total_seconds())
+
+    @app.subscriber("pdf", timeout=HOUR, batch_size=3, delay=100 * MILLISECOND)
+    def render(events: list[Step], session: orm.Session):
+        handled.extend(event.label for event in events)
+        sa.event.listen(session, "after_commit", hang)
+
+    with app:
+        publish(app, labels)
+        assert app.wait_until_idle()
+        wake.set()
+        eventually(lambda: len(handled) >= len(labels.split()))
+        eventually(lambda: not has_abandoned_handler(app))
+
+    assert sorted(handled) == labels.split()
+    assert set(states(database)) == {("DONE", 0)}
+
+
+def test_the_clock_stops_while_a_call_waits_for_the_library():
+    call = HandlerCall(HOUR, may_repeat=True)
+
+    with call.paused():
+        remaining = call.remaining_seconds()
+        paused_at = time.monotonic()
+        eventually(lambda: time.monotonic() > paused_at)
+        assert call.remaining_seconds() == remaining
+
+    eventually(lambda: call.remaining_seconds() < remaining)
+
+
+def test_no_commit_begins_after_the_deadline_even_if_nothing_has_interrupted_the_call():
+    call = HandlerCall(MILLISECOND, may_repeat=True)
+    eventually(lambda: call.remaining_seconds() < 0)
+
+    with pytest.raises(HandlerTimeoutError):
+        call.begin_commit()
+
+
+@pytest.mark.parametrize("timeout", [dt.timedelta(), -HOUR, 30, "30s", dt.timedelta.max])
+def test_an_invalid_timeout_is_rejected(app, timeout):
+    with pytest.raises(SubscriptionError, match="timeout must be a positive timedelta"):
+        app.subscriber("pdf", event_type=Step, timeout=timeout)(print)
