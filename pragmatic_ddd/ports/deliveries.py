@@ -277,6 +277,13 @@ class IDeliveryStore(Protocol):
         """
         return Stored(subscribers=self.store(events))
 
+    def is_any_skipped(
+        self,
+        deliveries: Sequence[ClaimedDelivery],  # noqa: ARG002  # for implementations
+    ) -> bool:
+        """Return whether one of these was skipped after its claim. By default, none can be."""
+        return False
+
     @abstractmethod
     def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:
         """Claim due queues for each request, and recover those whose lease has expired."""

@@ -2,12 +2,14 @@
 
 import asyncio
 import concurrent.futures
+import contextlib
 import contextvars
 from collections.abc import Callable
 from typing import TypeVar
 
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.threads import ReusedThreads, Task
 
 T = TypeVar("T")
@@ -50,7 +52,13 @@ class TaskWorkers:
             # Not wrap_future, which cannot pass on StopIteration.
             loop, ended = asyncio.get_running_loop(), asyncio.Event()
             future.add_done_callback(lambda _: loop.call_soon_threadsafe(ended.set))
-            async with self._free_threads:
+            await self._free_threads.acquire()
+            with contextlib.ExitStack() as held:
+                held.callback(self._free_threads.release)
+                if call := context.get(current_call):  # a hung condition must not keep its place
+                    held.enter_context(
+                        call.on_abandon(lambda: loop.call_soon_threadsafe(held.close))
+                    )
                 self._threads.start(Task("durable-blocking", run))
                 await ended.wait()
 

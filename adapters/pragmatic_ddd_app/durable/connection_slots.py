@@ -16,13 +16,15 @@ from pragmatic_ddd_app.durable.concurrency import wait_on_loop
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
 
 _SLOW_SECONDS = 1.0
+# The pool's last connection is given away later, because a handler may need a second one to finish.
+_LAST_CONNECTION_FACTOR = 10
 
 
 @attrs.define(eq=False)
 class _Slot:
     subscriber: str
     granted: "concurrent.futures.Future[None]" = attrs.Factory(concurrent.futures.Future)
-    slow_at: float = 0.0
+    granted_at: float = 0.0
 
 
 class ConnectionSlots:
@@ -63,6 +65,8 @@ class ConnectionSlots:
         )
         if not self._has_reserves:
             warning += ", and slow subscribers can stop the others"
+        elif self._subscribers == self._capacity:
+            warning += ", and slow subscribers can take the whole pool"
         fix = f"raise pool_size + max_overflow to {self._recommended}, or lower the concurrency"
         return warning, fix
 
@@ -103,14 +107,20 @@ class ConnectionSlots:
         """Serve the waiting handlers in the order of their arrival."""
         now = time.monotonic()
         counts = Counter(slot.subscriber for slot in self._held)
-        slow = sum(slot.slow_at <= now for slot in self._held)
+        slow = self._count_slow(now)
         for slot in self._waiting.copy():
             if self._may_take(slot.subscriber, counts, slow):
                 self._waiting.remove(slot)
                 self._held.add(slot)
                 counts[slot.subscriber] += 1
-                slot.slow_at = now + _SLOW_SECONDS
+                slot.granted_at = now
+                slow = self._count_slow(now)
                 slot.granted.set_result(None)
+
+    def _count_slow(self, now: float) -> int:
+        is_last = len(self._held) == self._capacity - 1
+        seconds = _SLOW_SECONDS * (_LAST_CONNECTION_FACTOR if is_last else 1)
+        return sum(now - slot.granted_at >= seconds for slot in self._held)
 
     def _may_take(self, subscriber: str, counts: Counter[str], slow: int) -> bool:
         held = len(self._held)
@@ -118,6 +128,6 @@ class ConnectionSlots:
             if not counts[subscriber]:
                 return held - slow < self._limit
             reserved = self._subscribers - len(counts)
-            if held + reserved >= self._capacity:
+            if held + reserved >= self._capacity - 1:
                 return False
         return held < self._limit and counts[subscriber] < self._share

@@ -191,6 +191,13 @@ class SqlAlchemyDeliveryStore:
             lambda connection: self._queues.mark_started(connection, delivery)
         )
 
+    def is_any_skipped(self, deliveries: Sequence[ClaimedDelivery]) -> bool:
+        columns = self._tables.deliveries.c
+        ids = [delivery.id for delivery in deliveries]
+        query = sa.select(columns.status).where(columns.id.in_(ids))
+        statuses = self._transactions.read(lambda connection: connection.scalars(query).all())
+        return DeliveryStatus.SKIPPED in statuses
+
     def complete(self, deliveries: Sequence[ClaimedDelivery]) -> None:
         # A batch must be rolled back if only some of its deliveries are still held.
         run = self._transactions.single if len(deliveries) == 1 else self._transactions.write

@@ -351,6 +351,9 @@ class _Guard:
             _add_listener(begun, "before_cursor_execute", _reject_write)
         elif begun is not self._connection and begun not in self._others:
             # The handler has rolled back, perhaps because its connection was taken away.
+            if self.call is not None and self.call.interruption is not None:
+                begun.invalidate()  # nothing would release its new locks
+                self.check_call()
             _add_listener(begun, "commit", self.check)
             self._until_exit.callback(_remove_listener, begun, "commit", self.check)
 

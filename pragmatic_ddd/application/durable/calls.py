@@ -39,6 +39,7 @@ class HandlerCall:
         settled: Gets a result once the call has ended or is abandoned.
         interruption: Why the call was interrupted, if it was.
         is_committing: Whether its COMMIT may have been sent.
+        max_wait_before_handler: A longer pause, in seconds, forfeits its turn in a rate limit.
     """
 
     def __init__(self, timeout: dt.timedelta | None, *, may_repeat: bool) -> None:
@@ -48,11 +49,12 @@ class HandlerCall:
         self.is_committing = False
         self.is_abandoned = False
         self.has_ended = False
+        self.max_wait_before_handler = math.inf
         self._seconds = math.inf if timeout is None else timeout.total_seconds()
         self._deadline = time.monotonic() + self._seconds
         self._paused_at: float | None = None
         self._may_repeat = may_repeat
-        self._has_entered = False
+        self._needs_new_turn = False
         self._cancellations: list[Callback] = []
         self._releases: list[Callback] = []
         self._lock = threading.RLock()
@@ -73,7 +75,9 @@ class HandlerCall:
             yield
         finally:
             with self._lock:
-                self._deadline += time.monotonic() - paused_at
+                seconds = time.monotonic() - paused_at
+                self._deadline += seconds
+                self._needs_new_turn |= seconds > self.max_wait_before_handler
                 self._paused_at = None
 
     def check(self) -> None:
@@ -86,9 +90,9 @@ class HandlerCall:
     def enter_handler(self) -> None:
         """Note that the user's function is about to be called."""
         self.check()
-        if self._has_entered and not self._may_repeat:
-            raise RetryLater(dt.timedelta())  # after a conflict, it needs a new turn
-        self._has_entered = True
+        if self._needs_new_turn:
+            raise RetryLater(dt.timedelta())
+        self._needs_new_turn = not self._may_repeat  # a conflict repeats it within this call
         self.is_committing = False
 
     def begin_commit(self) -> None:

@@ -71,6 +71,11 @@ WAIT_BACKOFF = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(sec
 _MIN_RETRY_LATER = dt.timedelta(milliseconds=10)
 _MAX_PROBE_INTERVAL = dt.timedelta(minutes=1)
 _ISOLATION_WAIT_SECONDS = 1.0
+# An operator can skip the events of an older claim, which is not expected to start further calls.
+_RECHECK_SECONDS = 0.25
+# With an inbox, calls that have their turns could pile up in the wait for a connection.
+_MAX_TURN_DELAY_SECONDS = 0.1
+_MAX_LOST_TURNS = 3  # so that a busy pool cannot stall an event
 
 _running: "contextvars.ContextVar[DeliveryProcessor | None]" = contextvars.ContextVar(
     "durable_processor", default=None
@@ -209,6 +214,7 @@ class _Attempt:
     replace_worker: Callback
     pause: DeliveryResult | None = None
     is_throttled: bool = False
+    began_at: float = attrs.Factory(time.monotonic)
     has_called: bool = False
     saga_key: str | None = None
 
@@ -367,6 +373,8 @@ class _Attempt:
             if not has_turn or not all(item.queue.may_continue for item in events):
                 raise _NoTurnError
             self.throttle.split_size = None
+            if deliveries[0].failures - deliveries[0].attempts < _MAX_LOST_TURNS:
+                call.max_wait_before_handler = _MAX_TURN_DELAY_SECONDS
         call.check()
         self.has_called = bool(wanted)
         is_marked = bool(wanted) and self.handler.call(wanted, deliveries)
@@ -411,7 +419,8 @@ class _Attempt:
             for half in (batch[: len(batch) // 2], batch[len(batch) // 2 :]):
                 if self.throttle is not None and not self.is_throttled:
                     self.throttle.split_size = len(half)
-                self.run(half)
+                if self._is_still_wanted(half):
+                    self.run(half)
         elif isinstance(error, RetryLater):
             self.fail(first, error, _retrying(max(error.after, _MIN_RETRY_LATER)))
         elif isinstance(error, retry.give_up_on) or is_unplaced(
@@ -420,6 +429,17 @@ class _Attempt:
             self.fail(first, error, _DEAD_LETTER)
         else:
             self.fail(first, error, self.counted(first.delivery))
+
+    def _is_still_wanted(self, batch: Sequence[Item]) -> bool:
+        if time.monotonic() - self.began_at < _RECHECK_SECONDS:
+            return True
+        check = functools.partial(
+            self.processor.store.is_any_skipped, [item.delivery for item in batch]
+        )
+        try:
+            return not self.subscriber.workers.blocking(check)
+        except OutboxStoreError:  # the next claim gets these events again
+            return False
 
     def _uncounted(self, delivery: ClaimedDelivery, error: Exception) -> DeliveryResult | None:
         """Return the result of an error that is not the event's fault, and note a pause."""

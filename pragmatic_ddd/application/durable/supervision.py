@@ -81,7 +81,11 @@ class CallSupervisor:
                 workers.wait(call.settled, min(max(seconds, _MIN_WAIT_SECONDS), _MAX_WAIT_SECONDS))
             else:
                 workers.wait(call.settled, call.interrupt(call.timeout_error()))
-                workers.blocking(call.abandon)
+                try:  # not `workers.blocking`, whose threads hung conditions may be using
+                    start_thread("durable-abandon", call.abandon)
+                except RuntimeError:
+                    call.abandon()
+                workers.wait(call.settled, _MAX_WAIT_SECONDS)
         if call.interruption is not None:
             raise call.interruption
         return outcome.result()

@@ -1,10 +1,13 @@
 """Subscribers cannot starve each other of connections."""
 
 import threading
+from collections import Counter
 
 import pytest
+import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd_app.durable.connection_slots import ConnectionSlots
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     PATIENCE,
@@ -49,3 +52,12 @@ def test_hanging_subscribers_leave_a_connection_to_another(
         finally:
             may_return.set()
         eventually(lambda: len(connected) == 8)
+
+
+def test_further_handlers_take_neither_a_reserved_connection_nor_the_last_one():
+    engine = sa.create_engine("postgresql+psycopg://", pool_size=9, max_overflow=0)
+    slots = ConnectionSlots(engine, dict.fromkeys("abcdefg", 3))
+
+    with slots.slot("a"), slots.slot("a"):
+        assert not slots._may_take("a", Counter(a=2), 0)
+        assert slots._may_take("b", Counter(a=2), 0)

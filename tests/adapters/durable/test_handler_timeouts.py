@@ -5,6 +5,7 @@ import contextlib
 import datetime as dt
 import threading
 import time
+from traceback import format_tb
 
 import pytest
 import sqlalchemy as sa
@@ -36,7 +37,7 @@ SLOW_QUERIES = {
     "postgresql": "SELECT pg_sleep(60)",
     "mysql": "SELECT SLEEP(60)",
     "sqlite": """WITH RECURSIVE numbers (n) AS (
-        SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT 500000000
+        SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT 10000000
     ) SELECT count(*) FROM numbers""",
 }
 
@@ -47,8 +48,8 @@ def time_out(monkeypatch):
     monkeypatch.setattr("pragmatic_ddd.application.durable.supervision._MAX_WAIT_SECONDS", 0.02)
     monkeypatch.setattr("pragmatic_ddd.application.durable.calls._CANCEL_SECONDS", 0.2)
 
-    def shorten():
-        current_call.get()._deadline = time.monotonic() + 0.1
+    def shorten(call=None):
+        (call or current_call.get())._deadline = time.monotonic() + 0.1
 
     return shorten
 
@@ -140,12 +141,14 @@ def test_a_hung_task_is_cancelled_and_commits_nothing(database, time_out, wake, 
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_the_error_shows_where_the_handler_was(app, database, time_out, wake, is_async):
+    calls = []
+
     def call_renderer():
-        time_out()
+        calls.append(current_call.get())
         wake.wait(PATIENCE.total_seconds())
 
     async def await_renderer():
-        time_out()
+        calls.append(current_call.get())
         await asyncio.Event().wait()
 
     async def render(event):
@@ -156,6 +159,8 @@ def test_the_error_shows_where_the_handler_was(app, database, time_out, wake, is
 
     with app:
         publish(app, "a1")
+        eventually(lambda: calls and ".wait(" in "".join(format_tb(calls[0].stack.capture()[1])))
+        time_out(calls[0])
         eventually(lambda: states(database) == [("FAILED", 1)])
 
     ((error, traceback),) = rows(database, "SELECT last_error, traceback FROM durable_delivery")
@@ -217,6 +222,7 @@ def test_a_call_that_has_committed_is_not_retried(app, database, time_out, wake,
 
 def test_the_clock_stops_while_a_call_waits_for_the_library():
     call = HandlerCall(HOUR, may_repeat=True)
+    first_deadline = call._deadline
 
     with call.paused():
         remaining = call.remaining_seconds()
@@ -224,6 +230,7 @@ def test_the_clock_stops_while_a_call_waits_for_the_library():
         eventually(lambda: time.monotonic() > paused_at)
         assert call.remaining_seconds() == remaining
 
+    assert call._deadline > first_deadline
     eventually(lambda: call.remaining_seconds() < remaining)
 
 
@@ -239,3 +246,65 @@ def test_no_commit_begins_after_the_deadline_even_if_nothing_has_interrupted_the
 def test_an_invalid_timeout_is_rejected(app, timeout):
     with pytest.raises(SubscriptionError, match="timeout must be a positive timedelta"):
         app.subscriber("pdf", event_type=Step, timeout=timeout)(print)
+
+
+def test_hung_conditions_do_not_stop_an_async_subscriber(
+    app, database, time_out, wake, monkeypatch
+):
+    monkeypatch.setattr("pragmatic_ddd_app.durable.concurrency._MAX_BLOCKING_THREADS", 1)
+
+    def is_wanted(event):
+        if event.label == "a1":
+            time_out()
+            wake.wait(PATIENCE.total_seconds())
+        return True
+
+    @app.subscriber("pdf", timeout=HOUR, retry=ONCE, condition=is_wanted)
+    async def render(event: Step): ...
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("FAILED", 1)])
+        publish(app, "b1")
+        eventually(lambda: states(database) == [("FAILED", 1), ("DONE", 0)])
+        wake.set()
+        eventually(lambda: not has_abandoned_handler(app))
+
+
+def test_waiting_for_a_connection_does_not_count_toward_the_timeout(engine):
+    app = an_app(engine)
+    readings = []
+
+    def read_clock(*_):
+        readings.extend(current_call.get().remaining_seconds() for _ in range(2))
+
+    @app.subscriber("pdf", timeout=HOUR)
+    def render(event: Step, session: orm.Session):
+        sa.event.listen(session, "after_begin", read_clock)
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: len(readings) == 2)
+
+    assert readings[0] == readings[1]
+
+
+def test_a_split_batch_leaves_out_an_event_that_was_skipped_meanwhile(app, database):
+    batches = []
+
+    @app.subscriber("mail", batch_size=2)
+    def send(events: list[Step]):
+        batches.append([event.label for event in events])
+        if len(events) == 2:
+            app.subscribers.named("mail").skip([events[1].event_id], by="test", reason="hangs")
+            raise TimeoutError
+
+    with app:
+        app.subscribers.named("mail").pause()
+        publish(app, "a1 a2")
+        eventually(lambda: len(states(database)) == 2)
+    app.subscribers.named("mail").resume()
+    with app:
+        assert app.wait_until_idle()
+
+    assert batches == [["a1", "a2"], ["a1"]]

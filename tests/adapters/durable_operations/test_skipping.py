@@ -164,7 +164,6 @@ def test_a_thread_that_wakes_after_its_skip_commits_nothing(new_engine, database
     app = an_app(new_engine(), {"durable.lease": "1s", "durable.poll-interval": "50ms"})
     hanging = []
     wake = threading.Event()
-    has_woken = threading.Event()
 
     @app.subscriber("ship")
     def ship(event: Step, session: orm.Session) -> None:
@@ -174,7 +173,6 @@ def test_a_thread_that_wakes_after_its_skip_commits_nothing(new_engine, database
                 session.flush()
             hanging.append(event.event_id)
             wake.wait(PATIENCE.total_seconds())
-            has_woken.set()
         session.add(Note(label=event.label))
 
     with app:
@@ -183,7 +181,7 @@ def test_a_thread_that_wakes_after_its_skip_commits_nothing(new_engine, database
         assert app.subscribers.named("ship").skip(hanging, **WHY) == 1
         eventually(lambda: notes(database) == ["a2"])
         wake.set()
-        eventually(has_woken.is_set)
+        eventually(lambda: "abandoned" not in str(app.health().as_dict()))
 
     assert notes(database) == ["a2"]
     assert states(database) == [("SKIPPED", 0), ("DONE", 0)]
