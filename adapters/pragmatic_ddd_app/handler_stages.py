@@ -10,7 +10,9 @@ They call subscribers in threads. For an ``async def``, that thread waits while 
 on the event loop, so order, retries and dead letters work as for a plain function.
 """
 
+import asyncio
 import contextlib
+import copy
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Sequence
@@ -108,7 +110,7 @@ class HandlerStages:
 
     def middleware(self, events: Events, deliveries: Deliveries) -> None:
         """Enter the middleware, with the first event as the cause of new events."""
-        next_stage = functools.partial(self.transaction, events, deliveries)
+        next_stage = functools.partial(self._inside_middleware, events, deliveries)
         token = current_cause.set((events[0], self.propagate))
         try:
             if not self.layers:
@@ -155,6 +157,16 @@ class HandlerStages:
         if self.layers and self._runs_in_task:
             return await_only(coroutine)
         return self.run_on_loop(coroutine)
+
+    def _inside_middleware(self, events: Events, deliveries: Deliveries) -> None:
+        """Show middleware a timeout or a skip, not the lost connection that results from it."""
+        try:
+            self.transaction(events, deliveries)
+        except (Exception, asyncio.CancelledError) as error:
+            call = current_call.get()
+            if call is None or call.interruption is None:
+                raise
+            raise copy.copy(call.interruption) from error  # the worker raises the original
 
     def _enter(self, function: Callable[..., object], *arguments: object) -> Any:  # noqa: ANN401
         """Call the handler, so that a timeout can show where it is."""

@@ -6,6 +6,7 @@ import contextvars
 import functools
 import inspect
 import logging
+import threading
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeAlias, TypeVar, cast
 
@@ -235,7 +236,15 @@ def _cancelled_on_interrupt() -> contextlib.AbstractContextManager[None]:
     task = asyncio.current_task()
     if call is None or task is None:
         return contextlib.nullcontext()
-    return call.on_interrupt(lambda: task.get_loop().call_soon_threadsafe(task.cancel))
+    loop = task.get_loop()
+
+    def cancel() -> None:
+        loop.call_soon_threadsafe(task.cancel)
+        # That does not stop a thread of ``asyncio.to_thread``, and nothing can count those.
+        call.executor_probe = threading.Event()
+        loop.call_soon_threadsafe(loop.run_in_executor, None, call.executor_probe.set)
+
+    return call.on_interrupt(cancel)
 
 
 def name_in(namespace: str, subscriber: str) -> str:

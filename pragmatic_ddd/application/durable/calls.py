@@ -39,6 +39,7 @@ class HandlerCall:
         settled: Gets a result once the call has ended or is abandoned.
         interruption: Why the call was interrupted, if it was.
         is_committing: Whether its COMMIT may have been sent.
+        executor_probe: After a cancellation, it is set once the event loop has a free thread.
         max_wait_before_handler: A longer pause, in seconds, forfeits its turn in a rate limit.
     """
 
@@ -49,6 +50,7 @@ class HandlerCall:
         self.is_committing = False
         self.is_abandoned = False
         self.has_ended = False
+        self.executor_probe: threading.Event | None = None
         self.max_wait_before_handler = math.inf
         self._seconds = math.inf if timeout is None else timeout.total_seconds()
         self._deadline = time.monotonic() + self._seconds

@@ -82,16 +82,15 @@ class DeliveryMonitor:
         """Return the state. One bad event must not stop traffic, so only an outage is not ready."""
         if not self.scheduler.is_alive:
             return ComponentHealth.not_live("the scheduler has stopped; see the log")
-        if self.scheduler.has_too_many_abandoned:
-            return ComponentHealth.not_live(
-                f"{self.scheduler.abandoned_handlers} abandoned handlers are still running: "
-                "restart the process, and give their network calls a timeout"
-            )
+        if shortage := self.scheduler.thread_shortage():
+            fix = "restart the process, and give the handlers' network calls a timeout"
+            return ComponentHealth.not_live(f"{shortage}: {fix}")
         if (since := self.scheduler.waiting_since) is not None:
             seconds = time.monotonic() - since
             return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
         counts = {
             "paused subscriber(s)": sum(self.scheduler.paused.values()),
+            "subscriber(s) waiting for a rate limit": self.scheduler.throttled_subscribers,
             "event(s) being retried": sum(backlog.retrying for backlog in self._backlogs),
             "dead letter(s)": sum(backlog.failed for backlog in self._backlogs),
             "slow handler(s)": len(self._slow_handlers()),

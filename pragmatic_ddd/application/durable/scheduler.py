@@ -102,9 +102,18 @@ class DeliveryScheduler:
         return self._processor.supervisor.abandoned_count
 
     @property
-    def has_too_many_abandoned(self) -> bool:
-        """Whether only a restart can free enough threads."""
-        return self.abandoned_handlers > self._config.max_abandoned_handlers
+    def throttled_subscribers(self) -> int:
+        """The number of subscribers that claim nothing until their next turn."""
+        now = time.monotonic()
+        return sum(self._processor.throttled_until(name) > now for name in self._buffers)
+
+    def thread_shortage(self) -> str | None:
+        """Return why only a restart can free enough threads, if that is so."""
+        if self.abandoned_handlers > self._config.max_abandoned_handlers:
+            return f"{self.abandoned_handlers} abandoned handlers are still running"
+        if self._processor.supervisor.is_executor_stuck:
+            return "asyncio.to_thread has had no free thread since a handler was cancelled"
+        return None
 
     def start(self) -> None:
         """Start the thread."""

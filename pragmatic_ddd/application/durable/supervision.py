@@ -4,6 +4,8 @@ import concurrent.futures
 import contextlib
 import contextvars
 import functools
+import threading
+import time
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
@@ -15,6 +17,7 @@ from pragmatic_ddd.ports.deliveries import ClaimedQueue
 
 _MIN_WAIT_SECONDS = 0.01  # the remaining time does not shrink while the clock is stopped
 _MAX_WAIT_SECONDS = 60.0
+_EXECUTOR_SECONDS = 60.0
 
 
 class WorkerReplaced(BaseException):
@@ -31,6 +34,13 @@ class CallSupervisor:
 
     def __init__(self) -> None:
         self._running: dict[HandlerCall, _Running] = {}
+        self._executor_probe: threading.Event | None = None
+        self._probed_at = 0.0
+
+    @property
+    def is_executor_stuck(self) -> bool:
+        """Whether the threads that cancelled handlers have left behind fill the loop's executor."""
+        return self._is_probing() and time.monotonic() - self._probed_at > _EXECUTOR_SECONDS
 
     @property
     def abandoned_count(self) -> int:
@@ -108,6 +118,12 @@ class CallSupervisor:
         finally:
             del self._running[call]
             call.end()
+            if call.executor_probe is not None and not self._is_probing():
+                self._probed_at = time.monotonic()
+                self._executor_probe = call.executor_probe
+
+    def _is_probing(self) -> bool:
+        return self._executor_probe is not None and not self._executor_probe.is_set()
 
 
 def _end(call: HandlerCall, on_abandoned: Callback) -> None:

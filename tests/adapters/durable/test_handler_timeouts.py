@@ -5,6 +5,7 @@ import contextlib
 import datetime as dt
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from traceback import format_tb
 
 import pytest
@@ -308,3 +309,56 @@ def test_a_split_batch_leaves_out_an_event_that_was_skipped_meanwhile(app, datab
         assert app.wait_until_idle()
 
     assert batches == [["a1", "a2"], ["a1"]]
+
+
+def test_hung_threads_of_cancelled_tasks_fail_liveness_once_they_fill_the_executor(
+    app, time_out, wake, monkeypatch
+):
+    monkeypatch.setattr("pragmatic_ddd.application.durable.supervision._EXECUTOR_SECONDS", 0)
+
+    def hang():
+        time_out()
+        wake.wait(PATIENCE.total_seconds())
+
+    @app.subscriber("pdf", timeout=HOUR, retry=ONCE)
+    async def render(event: Step):
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        await asyncio.to_thread(hang)
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: not app.health().is_live)
+        wake.set()
+        eventually(lambda: app.health().is_live)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_middleware_sees_the_timeout(new_engine, database, time_out, wake, is_async):
+    reported = []
+
+    @contextlib.contextmanager
+    def report_errors(_context):
+        try:
+            yield
+        except Exception as error:
+            reported.append(type(error))
+            raise
+
+    def render(event: Step, session: orm.Session):
+        time_out()
+        wake.wait(PATIENCE.total_seconds())
+
+    async def render_async(event: Step):
+        time_out()
+        await asyncio.Event().wait()
+
+    app = an_app(new_engine(), middleware=[report_errors])
+    app.subscriber("pdf", timeout=HOUR, retry=ONCE)(render_async if is_async else render)
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("FAILED", 1)])
+        wake.set()
+        eventually(lambda: reported)
+
+    assert reported == [HandlerTimeoutError]

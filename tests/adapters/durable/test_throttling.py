@@ -54,6 +54,7 @@ def test_an_event_waits_for_a_distant_turn_without_a_claim_or_an_attempt(
         eventually(lambda: states(database) == [("DONE", 0), ("DONE", 0), ("PENDING", 0)])
         eventually(lambda: metrics.count("subscriber_throttled", subscriber="mail"))
         eventually(lambda: rows(database, "SELECT claimed FROM durable_queue") == [(0,)])
+        eventually(lambda: "waiting for a rate limit" in str(app.health().as_dict()))
 
     assert handled == ["a2"]
     assert states(database)[-1] == ("PENDING", 0)
