@@ -165,12 +165,12 @@ class Subscriptions:
         manager = self._messaging.inspected
         for name in sorted(excluded):
             _logger.info("subscriber %r is left to other workers", name)
-        for one in self.run_by(roles, excluded):
-            events = ", ".join(event.event_type for event in one.event_types)
+        for subscription in self.run_by(roles, excluded):
+            events = ", ".join(event.event_type for event in subscription.event_types)
             origin = type(manager).__name__ if self._messaging.has_broker else "this process"
             if isinstance(manager, BrokerEventManager):
-                origin = ", ".join(self.topics_of(one)) or "its own timers"
-            _logger.info("subscriber %r handles %s from %s", one.name, events, origin)
+                origin = ", ".join(self.topics_of(subscription)) or "its own timers"
+            _logger.info("subscriber %r handles %s from %s", subscription.name, events, origin)
         for problem, fix in java_warnings(self._messaging.formats, self.run_by(roles)):
             _logger.warning("%s: %s", problem, fix)
         for problem, fix in self.saga_warnings(roles):

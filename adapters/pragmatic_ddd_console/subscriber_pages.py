@@ -80,9 +80,11 @@ class SubscriberPages:
             after_id=visit.number("after"),
             newest_first=True,
         )
-        for one in self._statuses(_MAX_AGGREGATES):
-            if (one.group, one.name) == (subscriber.group, subscriber.name):
-                return visit.render_form("subscriber", status=one, page=page, tab=tab, tabs=_TABS)
+        for status in self._statuses(_MAX_AGGREGATES):
+            if (status.group, status.name) == (subscriber.group, subscriber.name):
+                return visit.render_form(
+                    "subscriber", status=status, page=page, tab=tab, tabs=_TABS
+                )
         raise HTTPException(HTTPStatus.NOT_FOUND, "This subscriber has been removed.")
 
     def _message(self, visit: Visit) -> Response:
