@@ -86,6 +86,7 @@ __all__ = [
     "EventTypeError",
     "EventUnconfirmedError",
     "ForeignEventError",
+    "HandlerTimeoutError",
     "IdAllocationError",
     "IdSequenceExhaustedError",
     "InboxUnavailableError",

@@ -139,6 +139,9 @@ class PrometheusMetrics(IEventMetrics):
     def subscriber_backlogs(self, group: str, backlogs: Sequence[SubscriberBacklog]) -> None:
         """Record the backlogs of all durable subscribers of a group."""
         self._instruments.subscriber_gauges.record(group, backlogs, self._combined)
+        for backlog in backlogs:  # a series must start at zero, or rate() misses its first increase
+            self._instruments.timeouts.labels(backlog.name)
+            self._instruments.throttled.labels(backlog.name)
 
     def timer_fired(self, kind: TimerKind, event_type: str, lateness: dt.timedelta) -> None:
         """Count a fired timer, and record how late it was."""

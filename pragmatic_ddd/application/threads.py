@@ -63,7 +63,7 @@ class JoinableThread(threading.Thread):
 StartThread = Callable[[str, Callable[[], None]], threading.Thread]
 
 
-def start_thread(name: str, work: Callable[[], None]) -> threading.Thread:
+def start_thread(name: str, work: Callable[[], object]) -> threading.Thread:
     """Start a daemon thread.
 
     Raises:

@@ -7,7 +7,7 @@ lock, violates the unique key, and starts again without the events that the firs
 
 import datetime as dt
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import cast
 
 import attrs
@@ -19,6 +19,7 @@ from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus, Registr
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names, time_text
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.deduplication import Deduplicator, KnownEvents
 from pragmatic_ddd_sqlalchemy.durable.late_copies import LateCopies
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue, NewRows
@@ -46,10 +47,12 @@ class Appender:
         deduplicator: Deduplicator,
         outbox: sa.Table | None,
         lease: dt.timedelta,
+        estimated_now: Callable[[], dt.datetime],
     ) -> None:
         self.deduplicator = deduplicator
         self._outbox = outbox
         self._lease = lease
+        self._estimated_now = estimated_now
         self._table = tables.deliveries
         queues = BatchSql(tables.queues)
         deliveries = BatchSql(tables.deliveries)
@@ -100,7 +103,7 @@ class Appender:
         registered = {name: found for name in names if (found := group.registrations(name))}
         wanted = [event for event in events if event.message.event_type in registered]
         deliveries = self._deliveries(connection, group, wanted, registered, assume_new=assume_new)
-        rows = NewRows(list(deliveries), registered)
+        rows = NewRows(list(deliveries), registered, new_claim_token(self._estimated_now()))
         for request in requests:
             if group.is_active(request.subscriber):
                 rows.claim(request, time_text(connection, group.now + self._lease))

@@ -13,7 +13,6 @@ import os
 import re
 import secrets
 import socket
-import time
 from typing import NamedTuple
 
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
@@ -28,15 +27,15 @@ _TOKEN = re.compile(r"[\w-]+/(?P<time>[0-9a-f]{8})/(?P<process>.+)")
 
 
 class Holder(NamedTuple):
-    """The ``host:pid`` that has made a claim, and the time on its own clock."""
+    """The ``host:pid`` that has made a claim, and the database's time of it."""
 
     process: str
     since: dt.datetime
 
 
-def new_claim_token() -> str:
+def new_claim_token(now: dt.datetime) -> str:
     """Return a token that no other claim has. Nothing is cached, because the process may fork."""
-    prefix = f"{secrets.token_urlsafe(6)}/{int(time.time()):08x}/"
+    prefix = f"{secrets.token_urlsafe(6)}/{int(now.timestamp()):08x}/"
     process = f"{_NOT_IN_HOST_NAME.sub('_', socket.gethostname())}:{os.getpid()}"
     excess = len(prefix) + len(process) - _MAX_LENGTH
     if excess > 0:  # the pods of a deployment differ only at the end of their names

@@ -233,7 +233,7 @@ class Claimer:
         found = self._read.fetch(connection, _positions(queues))
         rows = {(row["queue_key"], row["seq"]): row for row in found}
         waiting = self._waiting_for_dependencies(connection, group, request, found)
-        token = new_claim_token()
+        token = new_claim_token(group.now)
         claimed = []
         outdated = []
         parked = {}

@@ -9,7 +9,6 @@ from pragmatic_ddd.ports.deliveries import (
     Registration,
     Stored,
 )
-from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryMessage,
     DeliveryReference,
@@ -63,10 +62,13 @@ class NewRows:
     """
 
     def __init__(
-        self, deliveries: Sequence[NewDelivery], registered: Mapping[str, Sequence[Registration]]
+        self,
+        deliveries: Sequence[NewDelivery],
+        registered: Mapping[str, Sequence[Registration]],
+        claim_token: str,
     ) -> None:
         self.deliveries = deliveries
-        self.claim_token = new_claim_token()
+        self.claim_token = claim_token
         self._registered = registered
         self._by_queue: dict[str, list[NewDelivery]] = {}
         for delivery in deliveries:

@@ -155,9 +155,11 @@ class SingleStatements:
             return None
         return rows.result(row for row in found if row["queue_key"])
 
-    def claim(self, connection: sa.Connection, requests: Sequence[ClaimRequest]) -> Polled:
+    def claim(
+        self, connection: sa.Connection, requests: Sequence[ClaimRequest], now: dt.datetime
+    ) -> Polled:
         """Poll for all subscribers, and claim for those without dependencies."""
-        token = new_claim_token()
+        token = new_claim_token(now)
         batch = [
             {
                 "subscriber": request.subscriber,

@@ -85,7 +85,11 @@ class SqlAlchemyDeliveryStore:
         self._subscriptions = SubscriptionRows(tables.subscriptions, group, clock)
         self._queues = QueueRows(tables)
         self._appender = Appender(
-            tables, Deduplicator(tables.deliveries, event_names or {}), outbox, lease
+            tables,
+            Deduplicator(tables.deliveries, event_names or {}),
+            outbox,
+            lease,
+            self._subscriptions.estimated_now,
         )
         self._statements = (
             SingleStatements(tables, outbox, group, lease, self._appender)
@@ -280,7 +284,7 @@ class SqlAlchemyDeliveryStore:
     ) -> Polled:
         def claim(connection: sa.Connection) -> Polled:
             deadline = self._deadline()
-            polled = statements.claim(connection, requests)
+            polled = statements.claim(connection, requests, self._subscriptions.estimated_now())
             _set_deadlines(polled.claims.values(), deadline)
             return polled
 

@@ -3,6 +3,7 @@
 import datetime as dt
 import json
 import logging
+import time
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -113,6 +114,7 @@ class SubscriptionRows:
     def __init__(self, table: sa.Table, group: str, clock: Clock = database_clock) -> None:
         self.last_read: Group | None = None
         self._clock = clock
+        self._clock_offset = 0.0
         self._table = table
         self._group = group
         self._read = TableSql.portable(table, _READ)
@@ -123,8 +125,13 @@ class SubscriptionRows:
         rows = as_rows(SubscriptionRow, result)
         now = utc(rows[0]["clock"]) if rows else database_time(connection, self._table)
         group = Group(self._group, self._clock(now), rows)
+        self._clock_offset = group.now.timestamp() - time.monotonic()
         self.last_read = group
         return group
+
+    def estimated_now(self) -> dt.datetime:
+        """Return the database's time, extrapolated from the last ``read``. It is for display."""
+        return dt.datetime.fromtimestamp(self._clock_offset + time.monotonic(), dt.UTC)
 
     def register(
         self, connection: sa.Connection, group: Group, registrations: Sequence[Registration]

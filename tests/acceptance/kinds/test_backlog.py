@@ -33,6 +33,7 @@ def _fill(database: OutboxDatabase, *, sent: int, unsent: int) -> None:
 def test_the_backlog_is_measured_with_one_statement(database: OutboxDatabase) -> None:
     _fill(database, sent=10, unsent=1000)
     store = database.store()
+    store.backlog()  # the first single statement also checks the listeners
 
     with statements_of(database.engine) as seen:
         backlog = store.backlog()

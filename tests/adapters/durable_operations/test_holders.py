@@ -1,10 +1,9 @@
 """What the status, the command line and the console show of a hang and its consequences."""
 
+import datetime as dt
 import json
 import os
 import socket
-import time
-import types
 
 import attrs
 
@@ -22,9 +21,12 @@ from tests.adapters.durable_operations.shop import DEAD
 def hang(shop, monkeypatch):
     """Hold a1 and a2 since an hour ago, with a2 running."""
     shop.store.store(events("a1 a2"))
-    clock = types.SimpleNamespace(time=lambda: time.time() - HOUR.total_seconds())
+    token = claim_tokens.new_claim_token(dt.datetime.now(dt.UTC) - HOUR)
     with monkeypatch.context() as patch:
-        patch.setattr(claim_tokens, "time", clock)
+        for module in ("claims", "single_statements"):
+            patch.setattr(
+                f"pragmatic_ddd_sqlalchemy.durable.{module}.new_claim_token", lambda _: token
+            )
         (queue,) = claim(shop.store)
     shop.store.complete(queue.deliveries[:1])
 
@@ -32,12 +34,13 @@ def hang(shop, monkeypatch):
 def test_a_token_fits_its_column_and_keeps_the_end_of_a_pod_name(monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "billing!é" + "-worker" * 30 + "-x7k2p")
 
-    token = claim_tokens.new_claim_token()
+    now = dt.datetime.now(dt.UTC)
+    token = claim_tokens.new_claim_token(now)
     revoked = claim_tokens.revoked_token(token, MAX_BATCH_SIZE - 1)
 
     assert len(revoked.encode()) == MAX_TOKEN_LENGTH
     assert claim_tokens.holder_of(revoked).process.endswith(f"-x7k2p:{os.getpid()}")
-    assert claim_tokens.original_token(revoked) == token != claim_tokens.new_claim_token()
+    assert claim_tokens.original_token(revoked) == token != claim_tokens.new_claim_token(now)
 
 
 @on_every_database
