@@ -73,8 +73,8 @@ class CountingMetrics:
     def skipped_by_connector(self, count: int) -> None:
         self._add("skipped_by_connector", number=count)
 
-    def handler_timed_out(self, subscriber: str) -> None:
-        self._add("handler_timed_out", subscriber=subscriber)
+    def handler_timed_out(self, subscriber: str, count: int) -> None:
+        self._add("handler_timed_out", number=count, subscriber=subscriber)
 
     def subscriber_throttled(self, subscriber: str, seconds: float) -> None:
         self._add("subscriber_throttled", number=int(seconds > 0), subscriber=subscriber)

@@ -128,9 +128,9 @@ class PrometheusMetrics(IEventMetrics):
         """Add time during which a consumer's messages were held up."""
         self._instruments.stalled.labels(group, reason).inc(seconds)
 
-    def handler_timed_out(self, subscriber: str) -> None:
-        """Count a call that has exceeded its timeout."""
-        self._instruments.timeouts.labels(subscriber).inc()
+    def handler_timed_out(self, subscriber: str, count: int) -> None:
+        """Count calls that have exceeded their timeout."""
+        self._instruments.timeouts.labels(subscriber).inc(count)
 
     def subscriber_throttled(self, subscriber: str, seconds: float) -> None:
         """Add time that a subscriber waits for its rate limit."""
@@ -139,9 +139,6 @@ class PrometheusMetrics(IEventMetrics):
     def subscriber_backlogs(self, group: str, backlogs: Sequence[SubscriberBacklog]) -> None:
         """Record the backlogs of all durable subscribers of a group."""
         self._instruments.subscriber_gauges.record(group, backlogs, self._combined)
-        for backlog in backlogs:  # a series must start at zero, or rate() misses its first increase
-            self._instruments.timeouts.labels(backlog.name)
-            self._instruments.throttled.labels(backlog.name)
 
     def timer_fired(self, kind: TimerKind, event_type: str, lateness: dt.timedelta) -> None:
         """Count a fired timer, and record how late it was."""

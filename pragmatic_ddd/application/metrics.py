@@ -65,9 +65,9 @@ def report_stall(metrics: IEventMetrics, group: str, reason: StallReason, second
     _call_optional(metrics, "consumer_stalled", group, reason, seconds)
 
 
-def report_timeout(metrics: IEventMetrics, subscriber: str) -> None:
+def report_timeout(metrics: IEventMetrics, subscriber: str, count: int = 1) -> None:
     """Call ``handler_timed_out`` if the class of ``metrics`` defines it."""
-    _call_optional(metrics, "handler_timed_out", subscriber)
+    _call_optional(metrics, "handler_timed_out", subscriber, count)
 
 
 def report_throttling(metrics: IEventMetrics, subscriber: str, seconds: float) -> None:

@@ -44,7 +44,7 @@ class IEventMetrics(Protocol):
       at least one message of a broker consumer was held up.
     - ``subscriber_backlogs(group: str, backlogs: Sequence[SubscriberBacklog])`` records a periodic
       measurement of all durable subscribers of a group.
-    - ``handler_timed_out(subscriber: str)`` counts a call that has exceeded its timeout.
+    - ``handler_timed_out(subscriber: str, count: int)`` counts calls that exceeded their timeout.
     - ``subscriber_throttled(subscriber: str, seconds: float)`` adds time that a subscriber waits
       for its rate limit.
     - ``timer_fired(kind: TimerKind, event_type: str, lateness: timedelta)`` counts a fired timer.

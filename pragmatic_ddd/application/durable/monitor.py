@@ -11,7 +11,12 @@ import attrs
 from pragmatic_ddd.application.durable.processing import Item
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.metrics import report_stall, report_subscriber_backlogs
+from pragmatic_ddd.application.metrics import (
+    report_stall,
+    report_subscriber_backlogs,
+    report_throttling,
+    report_timeout,
+)
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Purge, delay_after_measuring
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.deliveries import IDeliveryStore, Registration, SubscriberBacklog
@@ -72,6 +77,10 @@ class DeliveryMonitor:
     def start(self) -> None:
         """Report subscriptions that have left the code, and start the thread."""
         self._heartbeat(is_first=True)
+        # A counter must start at zero, or its first increase is missed.
+        for subscriber in self.scheduler.paused:
+            report_timeout(self.metrics, subscriber, 0)
+            report_throttling(self.metrics, subscriber, 0.0)
         self._runner.start()
 
     def shutdown(self) -> None:
