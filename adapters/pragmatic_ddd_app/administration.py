@@ -17,6 +17,7 @@ from pragmatic_ddd_app.messaging import ConsumerConfig
 from pragmatic_ddd_app.subscribers import subscribed_names
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
@@ -51,7 +52,8 @@ class Administration:
                 slow_after=ConsumerConfig.bind(self.wiring.settings).slow_handler_threshold,
             )
         group = manager.intake_group if offers(manager, IStoresMessages) else store.table.name
-        return SubscriberOperations(store, group=group or "")
+        tables = standalone_tables(store.table.schema)
+        return SubscriberOperations(store, group=group or "", tables=tables)
 
     def consumers(self) -> KnownConsumers:
         """Return how long the application's subscribers recognize a duplicate."""

@@ -1,5 +1,6 @@
 """Table definitions and DDL for durable subscribers, timers and sagas."""
 
+import functools
 import hashlib
 from typing import Any, NamedTuple
 
@@ -65,6 +66,12 @@ def durable_tables(metadata: sa.MetaData, schema: str | None = None) -> DurableT
         table("durable_timer", _timer_items()),
         table("durable_saga", _saga_items()),
     )
+
+
+@functools.lru_cache
+def standalone_tables(schema: str | None) -> DurableTables:
+    """Return shared definitions of the tables, for code that has no application's metadata."""
+    return durable_tables(sa.MetaData(), schema)
 
 
 def durable_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:

@@ -23,7 +23,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory, read_only
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
-from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
+from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
 from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.errors import DDL, translated
 from pragmatic_ddd_sqlalchemy.operations import (
@@ -144,7 +144,7 @@ class DatabaseChecks:
         :meta private:
         """
         table = self.store.table
-        durable = durable_tables(sa.MetaData(), table.schema)
+        durable = standalone_tables(table.schema)
         checks: dict[str, Check] = {
             "schema": self._schema,
             "grants": self._grants,

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
-from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, durable_tables
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, standalone_tables
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
 from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
@@ -174,7 +174,7 @@ class ResendReviewer:
             return []
 
     def _durable_repeats(self, connection: sa.Connection) -> Iterator[_Repeat]:
-        tables = durable_tables(sa.MetaData(), self._outbox.schema)
+        tables = standalone_tables(self._outbox.schema)
         if not has_tables([tables.subscriptions, tables.deliveries], connection):
             return
         columns = tables.subscriptions.c["consumer_group", "subscriber", "event_type"]

@@ -330,6 +330,7 @@ def warn_of_unknown_keys(
         valid: All keys of the config.
         reported: Keys to skip because they cause an error.
     """
+    by_name = {_normalized(key.removeprefix(prefix)): key for key in valid}
     for key in map(str, keys_of(source)):
         if key in valid or key in reported:
             continue
@@ -340,13 +341,13 @@ def warn_of_unknown_keys(
                 origin_of(source, key),
                 key,
             )
-        elif nearest := _intended_key(key, prefix, valid, is_shared=False):
+        elif nearest := _intended_key(key, prefix, by_name, is_shared=False):
             warn_of_unknown_key(key + origin_of(source, key), nearest)
     variables = set(map(variable_of, valid))
     for start, name in variables_of(source):
         if name in variables or _SERVICE_LINK.search(name):
             continue
-        if nearest := _intended_key(name, prefix, valid, is_shared=not start):
+        if nearest := _intended_key(name, prefix, by_name, is_shared=not start):
             warn_of_unknown_key(start + name, f"{start}{variable_of(nearest)} ({nearest})")
 
 
@@ -355,12 +356,17 @@ def warn_of_unknown_key(name: str, nearest: str) -> None:
     _logger.warning("unknown setting %s is ignored; the nearest valid key is %s", name, nearest)
 
 
-def _intended_key(name: str, prefix: str, valid: Collection[str], *, is_shared: bool) -> str | None:
-    name, start = _normalized(name), _normalized(prefix)
+def _intended_key(
+    name: str, prefix: str, keys: Mapping[str, str], *, is_shared: bool
+) -> str | None:
+    """Return the key that ``name`` resembles. ``keys`` has the valid keys by normalized name."""
+    name = _normalized(name)
+    start = _normalized(prefix)
+    if not name.startswith(start) and not name.endswith(tuple(keys)):
+        return None  # a container can have thousands of unrelated variables
     owner = max((each for each in _BUILT_IN if name.startswith(f"{each}_")), key=len, default="")
     if len(owner) > len(start):
         return None
-    keys = {_normalized(key.removeprefix(prefix)): key for key in valid}
     ending = max((each for each in keys if name.endswith(f"_{each}")), key=len, default="")
     if name.startswith(f"{start}_"):
         rest = name.removeprefix(f"{start}_")
