@@ -104,10 +104,18 @@ VARIANTS = {
     "adapters/sqlalchemy/inbox/test_inboxes_properties.py": [r"\w+\[.*(mariadb|behind a cache)"],
     # CI has one async driver for each database.
     "adapters/app/test_(async|retention).py": [r"\w+\[.*\+(aiomysql|psycopg_async)"],
-    # CI has mypy on all pages, and `make check` runs pyright on tests/static_types.
-    "docs/test_documents.py": ["test_the_getting_started_pages_pass_pyright"],
-    # CI runs `make cdc` itself, and the harness of `make once` in test_once.py.
-    "acceptance/test_command_lines.py": [r"test_help_is_printed_\w+\[(cdc|once)"],
+    "docs/test_documents.py": [
+        # CI has mypy on all pages, and `make check` runs pyright on tests/static_types.
+        "test_the_getting_started_pages_pass_pyright",
+        # Another test checks that this code equals that of README.md.
+        r"test_page_code_runs_\w+\[README.zh-CN",
+    ],
+    # CI runs `make cdc` itself.
+    "acceptance/test_command_lines.py": [r"test_help_is_printed_\w+\[cdc"],
+    # A small `make once`. CI has duplicates and reordering in test_inboxes_properties.py.
+    "acceptance/test_once.py": ["test_an_inbox_applies_", "test_duplicates_and_reordering_"],
+    # Both signals have the same handler. CI has SIGTERM.
+    "adapters/relay/test_service.py": [r"test_a_(second_)?signal_\w+\[2\]"],
     # CI has the manager with threads, on which gevent's patches have an effect.
     "adapters/test_gevent.py": [r"test_local_managers_\w+\[InMemory"],
     # Both commands use ChildSignalReset. CI has app.run.
