@@ -39,7 +39,7 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table, watermark_table
 from pragmatic_ddd_sqlalchemy.connections.event_loops import LoopThread
-from pragmatic_ddd_sqlalchemy.durable.saga_fields import unmapped_fields
+from pragmatic_ddd_sqlalchemy.durable.saga_fields import rounded_fields, unmapped_fields
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 
 _logger = logging.getLogger(__name__)
@@ -170,9 +170,13 @@ class Subscriptions:
         ]
 
     def saga_warnings(self, roles: Collection[str]) -> list[tuple[str, str]]:
-        """Return each attribute that the sagas of these roles would not store, with its fix."""
+        """Return each attribute that the sagas of these roles would lose or round, with its fix."""
         sagas = [subscription.saga.saga for subscription in self.run_by(roles) if subscription.saga]
-        return [problem for saga in dict.fromkeys(sagas) for problem in unmapped_fields(saga)]
+        problems = []
+        for saga in dict.fromkeys(sagas):
+            problems += unmapped_fields(saga)
+            problems += rounded_fields(saga, self._wiring.engine.dialect)
+        return problems
 
     def log(self, roles: Collection[str], excluded: Collection[str]) -> None:
         """Log what a process with these roles consumes."""

@@ -1,7 +1,7 @@
-"""Finds the attributes of a saga that look like state, but are not mapped.
+"""Finds the attributes of a saga that are not mapped, or whose columns round them.
 
-Each event loads the saga from its row, so their values are lost. They only cause warnings, because
-such an attribute may also be a constant or a temporary value.
+Each event loads the saga from its row, so their values are lost or changed. They only cause
+warnings: an attribute may also be a constant or a temporary value, and rounding may be harmless.
 """
 
 import ast
@@ -11,6 +11,9 @@ import logging
 import re
 import textwrap
 from collections.abc import Callable, Iterator
+
+import sqlalchemy as sa
+from sqlalchemy.orm import class_mapper
 
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.domain.annotations import annotations_of
@@ -24,6 +27,12 @@ _FIX = (
     "map it, as in Mapped[int], and add the column in a migration; if it is not state, use a "
     "ClassVar, a local variable or a cached_property"
 )
+# What MySQL and MariaDB round a type to if it has no precision, and the type to use instead.
+_MYSQL_ROUNDING = {
+    "DECIMAL": ("a whole number", "ExactDecimalType(12, 2)"),
+    "NUMERIC": ("a whole number", "ExactDecimalType(12, 2)"),
+    "FLOAT": ("six significant digits", "Double"),
+}
 
 
 def unmapped_fields(saga: type[Saga]) -> list[tuple[str, str]]:
@@ -35,6 +44,24 @@ def unmapped_fields(saga: type[Saga]) -> list[tuple[str, str]]:
         for name in _possible_fields(owner)
     }
     return [(_problem(saga, name), _FIX) for name in sorted(names) if _is_unmapped(saga, name)]
+
+
+def rounded_fields(saga: type[Saga], dialect: sa.Dialect) -> Iterator[tuple[str, str]]:
+    """Yield a problem and its fix for each number that this database rounds by default."""
+    if dialect.name not in ("mysql", "mariadb"):
+        return
+    for name, column in class_mapper(saga, configure=False).columns.items():
+        is_stored = isinstance(column, sa.Column)  # a column_property is an expression
+        if not is_stored or not isinstance(column.type, sa.Numeric | sa.Float):
+            continue
+        type_name = column.type.compile(dialect)
+        if type_name in _MYSQL_ROUNDING:
+            precision, better_type = _MYSQL_ROUNDING[type_name]
+            problem = (
+                f"{saga.__qualname__}.{name} is declared as {type_name} without a precision, "
+                f"which MySQL and MariaDB round to {precision}"
+            )
+            yield problem, f"use a type such as {better_type}, and alter the column in a migration"
 
 
 def warn_of_unmapped_values(instance: object) -> None:

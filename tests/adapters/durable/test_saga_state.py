@@ -5,6 +5,7 @@ import datetime as dt
 import functools
 import types
 import uuid
+from decimal import Decimal
 from typing import ClassVar
 
 import pytest
@@ -15,7 +16,7 @@ from sqlalchemy.ext.mutable import MutableDict, MutableList
 
 from pragmatic_ddd import Saga, handles, starts_with
 from pragmatic_ddd_app import Retry
-from pragmatic_ddd_sqlalchemy import Versioned
+from pragmatic_ddd_sqlalchemy import ExactDecimalType, Versioned
 from tests.adapters.durable.service import on_every_database, rows
 from tests.adapters.durable.workflow import Begun, Moved, TimedOut, a_saga_app, idle, send
 
@@ -229,6 +230,42 @@ def test_unmapped_fields_are_reported_at_the_start_and_by_the_checks(new_engine,
     for messages in (caplog.messages, [finding.problem for finding in findings]):
         names = [message.split()[0] for message in messages if "is not mapped" in message]
         assert names == ["Forgetful.annotated", "Forgetful.assigned", "Forgetful.collected"]
+
+
+@on_every_database
+def test_exactly_the_columns_that_round_an_amount_are_reported(new_engine, caplog):
+    amount = Decimal("12345.67")
+    columns = ["decimal", "double", "exact", "scaled", "single", "variant"]
+
+    class Amounts(orm.declarative_base(), Versioned, Saga, name="state.amounts"):
+        __tablename__ = "amounts"
+        id = orm.mapped_column(sa.String(36), primary_key=True)
+        decimal: orm.Mapped[Decimal]
+        double = orm.mapped_column(sa.Double)
+        exact = orm.mapped_column(ExactDecimalType(12, 2))
+        scaled = orm.mapped_column(sa.Numeric(12, 2))
+        single = orm.mapped_column(sa.Float)
+        variant = orm.mapped_column(sa.Float().with_variant(sa.Double(), "mysql", "mariadb"))
+
+        @starts_with(lambda event: event.aggregate_id)
+        def begun(self, event: Begun) -> None:
+            for name in columns:
+                setattr(self, name, amount)
+
+    app = a_saga_app(new_engine(), sagas=[])
+    app.saga(Amounts)
+    Amounts.metadata.create_all(app.engine)
+    send(app, Begun, "")
+    with app:
+        idle(app)
+        findings = [finding for result in app.run_checks() for finding in result.findings]
+    with app.engine.connect() as connection:
+        stored = connection.execute(sa.select(Amounts.__table__)).mappings().one()
+
+    rounded = [name for name in columns if Decimal(str(stored[name])) != amount]
+    for messages in (caplog.messages, [finding.problem for finding in findings]):
+        text = " ".join(messages)
+        assert [name for name in columns if f"Amounts.{name} " in text] == rounded
 
 
 @pytest.mark.parametrize(("id_type", "key"), [(HexUuid, uuid.UUID(int=7)), (PaddedNumber, 7)])
