@@ -200,10 +200,15 @@ def change_parcel(app, parcel_id, label):
 
 
 @on_every_database
-def test_without_a_broker_a_resent_event_does_not_follow_a_later_one(app, new_engine, caplog):
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_without_a_broker_a_resent_event_does_not_follow_a_later_one(
+    app, new_engine, caplog, is_recreated
+):
     with app:
         change_parcel(app, 1, "overtaken")
         change_parcel(app, 2, "in order")
+    if is_recreated:  # the later event then has no later version
+        execute(app.engine, "DELETE FROM parcels")
     released_at = dt.datetime.now(dt.UTC)
     handled = []
     release = an_app(new_engine())
