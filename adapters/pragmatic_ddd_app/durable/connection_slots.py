@@ -38,6 +38,7 @@ class ConnectionSlots:
         self._is_sqlite = engine.dialect.name == "sqlite"
         self._is_async = engine.dialect.is_async
         self._subscribers = len(concurrency)
+        self._highest_concurrency = max(concurrency.values(), default=0)
         self._wanted = sum(concurrency.values())
         self._recommended = -(-self._wanted * 3 // 2)
         self._capacity = capacity_of(engine) or self._recommended
@@ -63,6 +64,11 @@ class ConnectionSlots:
             f"durable subscribers may run {self._wanted} handlers with a session, but the pool of "
             f"{self._capacity} connection(s) lets {self._limit} use theirs at a time"
         )
+        share = self._share
+        if self._has_reserves:
+            share = min(share, max(1, self._capacity - self._subscribers))
+        if share < min(self._highest_concurrency, self._limit):
+            warning += f", at most {share} per subscriber"
         if not self._has_reserves:
             warning += ", and slow subscribers can stop the others"
         elif self._subscribers == self._capacity:

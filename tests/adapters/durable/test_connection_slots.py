@@ -1,5 +1,6 @@
 """Subscribers cannot starve each other of connections."""
 
+import contextlib
 import threading
 from collections import Counter
 
@@ -61,3 +62,16 @@ def test_further_handlers_take_neither_a_reserved_connection_nor_the_last_one():
     with slots.slot("a"), slots.slot("a"):
         assert not slots._may_take("a", Counter(a=2), 0)
         assert slots._may_take("b", Counter(a=2), 0)
+
+
+@pytest.mark.parametrize(("subscribers", "handlers"), [(7, 5), (13, 2), (14, 1), (15, 1), (16, 5)])
+def test_the_warning_states_how_many_connections_one_subscriber_gets(subscribers, handlers):
+    engine = sa.create_engine("postgresql+psycopg://", pool_size=15, max_overflow=0)
+    slots = ConnectionSlots(engine, {str(number): 8 for number in range(subscribers)})
+
+    assert f"at most {handlers} per subscriber" in slots.problem()[0]
+    with contextlib.ExitStack() as stack:
+        for count in range(handlers):
+            assert slots._may_take("0", Counter(["0"] * count), 0)
+            stack.enter_context(slots.slot("0"))
+        assert not slots._may_take("0", Counter(["0"] * handlers), 0)
