@@ -14,7 +14,7 @@ from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd_pytest.durable import DurableDeliveries
 from pragmatic_ddd_pytest.joining import sessions_joined_to
 from pragmatic_ddd_pytest.rows import RecordedRows
-from pragmatic_ddd_sqlalchemy.read_models.emptying import emptying_statements
+from pragmatic_ddd_sqlalchemy.read_models.emptying import delete_rows
 
 _Row: TypeAlias = tuple[str, dict[str, object]]  # the table's name, and the values
 _Order: TypeAlias = tuple[int, ...]  # indexes of the events
@@ -91,8 +91,7 @@ class OrderCheck:
     def _rebuild(self, connection: sa.Connection, order: _Order) -> list[_Row]:
         __tracebackhide__ = True
         with contextlib.closing(connection.begin_nested()):  # rolls back
-            for statement in emptying_statements(self.tables):
-                connection.execute(statement)
+            delete_rows(self.tables, connection)
             failure = self.new_deliveries().run_in_order([self.events[index] for index in order])
             if failure is not None:
                 raise AssertionError(

@@ -499,7 +499,8 @@ class DeliveryOperations:
         if self.name in statuses and statuses[self.name].is_loading:
             raise SubscriptionError(
                 f"read model {self.name!r} cannot be paused or resumed until it has been loaded; "
-                f"it {statuses[self.name].summary}"
+                f"it {statuses[self.name].summary}. Only a release that declares it with "
+                "read_model can load it"
             )
 
     def _update(self, **values: object) -> None:

@@ -1,6 +1,7 @@
 """Deletes all rows of a read model's tables, and no others."""
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 
 import sqlalchemy as sa
 
@@ -16,8 +17,7 @@ WHERE c.conparentid = 0 AND c.confrelid = to_regclass(
 """,
     "mysql": """
 SELECT table_name FROM information_schema.key_column_usage
-WHERE table_schema = COALESCE(:schema, DATABASE()) AND referenced_table_schema = table_schema
-    AND referenced_table_name = :name
+WHERE referenced_table_schema = COALESCE(:schema, DATABASE()) AND referenced_table_name = :name
 """,
     "sqlite": """
 SELECT t.name FROM sqlite_master AS t, pragma_foreign_key_list(t.name) AS k
@@ -38,31 +38,40 @@ def empty_tables(
     is_postgresql = connection.dialect.name == "postgresql"
     if is_postgresql:  # fail instead of leaving the rows that a policy hides
         connection.exec_driver_sql("SET LOCAL row_security = off")
-    for statement in emptying_statements(tables):
-        connection.execute(statement.where(sa.false()) if dry_run else statement)
+    delete_rows(tables, connection, dry_run=dry_run)
     if is_postgresql:
         connection.exec_driver_sql("SET LOCAL row_security = on")
 
 
-def emptying_statements(tables: Sequence[sa.Table]) -> list[sa.Update | sa.Delete]:
-    """Return statements that empty the tables even if their rows refer to each other."""
-    # Only the keys that can be set to NULL may be left out of the order, to break a cycle.
-    sorted_pairs = sa.schema.sort_tables_and_constraints(  # type: ignore[no-untyped-call]  # untyped
-        tables, filter_fn=lambda key: None if _nullable_columns(key) else False
-    )
-    ordered = [table for table, _ in reversed(sorted_pairs) if table is not None]
-    # This includes a table's keys to itself, because MySQL checks them after each row.
-    updates = [
-        sa.update(table).where(columns[0].is_not(None)).values(dict.fromkeys(columns))
-        for position, table in enumerate(ordered)
-        for key in table.foreign_key_constraints
-        if key.referred_table in ordered[: position + 1] and (columns := _nullable_columns(key))
-    ]
-    return [*updates, *map(sa.delete, ordered)]
+def delete_rows(
+    tables: Sequence[sa.Table], connection: sa.Connection, *, dry_run: bool = False
+) -> None:
+    """Delete all rows, even if they refer to each other. No other table may refer to them."""
+    deletes = [sa.delete(table).where(sa.false() if dry_run else sa.true()) for table in tables]
+    if connection.dialect.name == "postgresql":  # it checks the keys at the end of a statement
+        first, *others = deletes
+        connection.execute(first.add_cte(*(delete.cte() for delete in others)))
+        return
+    with _foreign_keys_suspended(connection):
+        for delete in deletes:
+            connection.execute(delete)
 
 
-def _nullable_columns(key: sa.ForeignKeyConstraint) -> list[sa.Column[object]]:
-    return [column for column in key.columns if column.nullable]
+@contextlib.contextmanager
+def _foreign_keys_suspended(connection: sa.Connection) -> Iterator[None]:
+    if connection.dialect.name == "sqlite":
+        suspend = "PRAGMA defer_foreign_keys = ON"
+        restore = "PRAGMA defer_foreign_keys = OFF"
+    else:
+        previous = connection.exec_driver_sql("SELECT @@foreign_key_checks").scalar_one()
+        suspend = "SET foreign_key_checks = 0"
+        restore = f"SET foreign_key_checks = {previous}"
+    try:
+        connection.exec_driver_sql(suspend)
+        yield
+    finally:
+        if not connection.invalidated:
+            connection.exec_driver_sql(restore)
 
 
 def _check_foreign_keys(tables: Sequence[sa.Table], connection: sa.Connection) -> None:

@@ -171,8 +171,9 @@ class Loader:
         for table in self.model.tables:
             if connection.scalar(sa.select(sa.exists().select_from(table))):
                 raise SubscriptionError(
-                    f"table {table.fullname} already has rows: run `{self.model.rebuild_command}` "
-                    "to replace them, once no other subscriber writes to it"
+                    f"table {table.fullname} already has rows. If you renamed the read model, use "
+                    "`pragmatic-ddd subscribers rename --merge`. Otherwise remove any subscriber "
+                    f"that wrote them, and run `{self.model.rebuild_command}` to replace them"
                 )
 
     def _skip_missing_events(self) -> None:

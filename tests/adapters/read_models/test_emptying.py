@@ -1,10 +1,13 @@
 """A rebuild empties all of a read model's tables, and no others."""
 
+import sqlite3
+
 import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
-from tests.adapters.durable.service import change, on_every_database, on_servers, rows
+from pragmatic_ddd_sqlalchemy.read_models.emptying import delete_rows
+from tests.adapters.durable.service import change, on_every_database, rows
 from tests.adapters.read_models.journal import (
     TABLES,
     Note,
@@ -19,22 +22,30 @@ from tests.adapters.read_models.test_declaring import unstarted
 
 @pytest.fixture
 def metadata(database):
+    def enforce_foreign_keys(connection, *_):
+        if isinstance(connection, sqlite3.Connection):
+            connection.execute("PRAGMA foreign_keys = ON")
+
     metadata = sa.MetaData()
+    sa.event.listen(sa.Pool, "checkout", enforce_foreign_keys)
     yield metadata
+    sa.event.remove(sa.Pool, "checkout", enforce_foreign_keys)
     metadata.drop_all(database)
 
 
 def a_table(name, metadata, *columns):
-    return sa.Table(name, metadata, sa.Column("id", sa.Integer, primary_key=True), *columns)
+    id_column = sa.Column("id", sa.Integer, primary_key=True, autoincrement=False)
+    return sa.Table(name, metadata, id_column, *columns)
 
 
-@on_servers
+@on_every_database
 def test_rows_that_refer_to_each_other_are_deleted(database, new_engine, transactions, metadata):
     folders = a_table(
         "folders",
         metadata,
         sa.Column("parent", sa.ForeignKey("folders.id")),
         sa.Column("newest", sa.ForeignKey("files.id", use_alter=True, name="newest_file")),
+        sa.CheckConstraint("id = 1 OR parent IS NOT NULL"),
     )
     files = a_table(
         "files", metadata, sa.Column("folder", sa.ForeignKey("folders.id"), nullable=False)
@@ -52,6 +63,18 @@ def test_rows_that_refer_to_each_other_are_deleted(database, new_engine, transac
     assert a_loader(app, transactions).run()
 
     assert rows(database, "SELECT id FROM folders UNION SELECT id FROM files") == []
+
+
+@on_every_database
+def test_foreign_keys_are_enforced_again_after_the_deletes(database, metadata):
+    folders = a_table("folders", metadata, sa.Column("parent", sa.ForeignKey("folders.id")))
+    metadata.create_all(database)
+
+    with database.connect() as connection:
+        delete_rows([folders], connection)
+
+        with pytest.raises(sa.exc.IntegrityError):
+            connection.execute(sa.insert(folders).values(id=1, parent=7))
 
 
 @on_every_database

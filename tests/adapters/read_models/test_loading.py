@@ -212,7 +212,7 @@ def test_deploy_never_empties_a_table(database, app, transactions):
     with database.begin() as connection:
         connection.execute(sa.insert(Note).values(label="precious"))
 
-    with pytest.raises(SubscriptionError, match=r"notes already has rows: run .* rebuild journal"):
+    with pytest.raises(SubscriptionError, match=r"notes already has rows.* rebuild journal"):
         a_loader(app, transactions).run()
 
     assert notes(database) == ["precious"]

@@ -1,9 +1,11 @@
 """A read model applies each event once and in order across a rename or a move."""
 
 import pytest
+import sqlalchemy as sa
 
+from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.moves import ApplicationMoves
-from tests.adapters.durable.service import change, notes
+from tests.adapters.durable.service import an_app, change, notes, rows
 from tests.adapters.durable.test_moves import slow_on_servers
 from tests.adapters.read_models.journal import (
     LONG_AGO,
@@ -75,3 +77,32 @@ def test_a_merge_keeps_the_events_of_a_name_that_could_not_load(
 
     run(release, "a4")
     assert notes(database) == ["a1", "a2", "a3", "a4"]
+
+
+@slow_on_servers
+def test_a_rollback_to_an_ordinary_subscriber_cancels_the_first_load(renamed, new_engine, database):
+    previous = an_app(new_engine(), metadata=sa.MetaData(), archive=True)
+    previous.subscriber("journal")(add_note)
+    run(previous, "a1")
+    store_live(renamed, "a2")
+
+    stopped(previous).rename("diary", "journal", may_merge=True).run()
+
+    assert rows(database, "SELECT subscriber FROM durable_read_model") == []
+    run(previous, "a3")
+    assert notes(database) == ["a1", "a2", "a3"]
+
+
+def test_the_advice_for_a_rollback_after_a_rebuild_repeats_no_event(app, renamed, database):
+    run(app, "a1")
+    store_live(renamed, "a2")
+    renamed.read_models.rebuild("diary")
+    run(renamed)
+
+    with pytest.raises(SubscriptionError, match=r"remove diary .* rebuild journal"):
+        stopped(app).rename("diary", "journal", may_merge=True).run()
+    app.subscribers.named("diary").remove()
+    app.read_models.rebuild("journal")
+
+    run(app, "a3")
+    assert notes(database) == ["a1", "a2", "a3"]

@@ -16,7 +16,6 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations.moving.deliveries import DeliveryMove, MergeReport
 from pragmatic_ddd_sqlalchemy.operations.moving.inboxes import InboxMove
 from pragmatic_ddd_sqlalchemy.operations.moving.names import Rename, SubscriberKey, belongs_to
@@ -33,12 +32,12 @@ from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_p
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     SERVED_WITHIN,
     UNFINISHED,
+    find_read_model_table,
     has_tables,
     known_subscribers,
 )
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.tables import READ_MODEL_DDL
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _POLL_SECONDS = 0.5
@@ -180,11 +179,13 @@ class SubscriberMove:
     def _read_model_merges(
         self, connection: sa.Connection, targets: Mapping[SubscriberKey, SubscriberKey]
     ) -> list[ReadModelMerge]:
+        # After a rollback, the application may no longer define this table.
+        table = find_read_model_table(self.tables, connection)
+        if table is None:
+            return []
         registered = known_subscribers(self.tables, connection, statuses=())
         return [
             ReadModelMerge(connection, table, source, target)
-            for table in self.state_tables
-            if table.info[DDL] == READ_MODEL_DDL and has_tables([table], connection)
             for source, target in targets.items()
             if target in registered
         ]
@@ -238,7 +239,8 @@ class SubscriberMove:
                 f"{source.subscriber!r} and {target.subscriber!r} look like different subscribers, "
                 f"because both have handled the oldest stored event of {source.subscriber!r}. A "
                 f"merge would drop {overlap.count_dropped()} of its unfinished events. Check the "
-                "names, and pass --merge --force only if both belong to the same handler"
+                "names, and pass --merge --force only if both belong to the same handler, as "
+                "they do after a rollback"
             )
         if not self.may_merge:
             raise SubscriptionError(

@@ -29,14 +29,16 @@ class ReadModelMerge:
             arguments = shlex.join([self.source.subscriber, "--group", self.source.consumer_group])
             raise SubscriptionError(
                 f"{self.target} is a read model that has loaded its own history, so it does not "
-                f"need the old work: run `pragmatic-ddd subscribers remove {arguments}`"
+                f"need the old work: run `pragmatic-ddd subscribers remove {arguments}`. If both "
+                "names have written to the same tables, also run `pragmatic-ddd subscribers "
+                f"rebuild {shlex.quote(self.target.subscriber)}`, or events may be applied twice"
             )
 
     def cancel_first_load(self, subscriptions: sa.Table) -> None:
         """Let the read model continue where the older name has stopped."""
         if self._awaits_first_load(self.target):
             newer = self.target
-        elif self._awaits_first_load(self.source) and self._has_state(self.target):
+        elif self._awaits_first_load(self.source):
             newer = self.source
         else:
             return

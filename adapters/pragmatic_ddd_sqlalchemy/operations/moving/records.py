@@ -78,13 +78,18 @@ class MoveRecords:
             if name not in declared or is_reused or not self._is_registered(target):
                 continue
             undo = ["move", "--from-group", target.consumer_group]
+            otherwise = ""
             if is_rename:
                 undo = ["rename", target.subscriber, name]
+                otherwise = (
+                    f". If {name!r} is now a different subscriber and {target.subscriber!r} is no "
+                    "longer needed, stop the service and remove that one first"
+                )
             problem = Problem(
                 f"the work of {SubscriberKey(group, name)} has moved to {target}, so this release "
                 "would repeat and reorder events",
                 "start the new release, or move the work back with "
-                f"`pragmatic-ddd subscribers {shlex.join(undo)}`",
+                f"`pragmatic-ddd subscribers {shlex.join(undo)}`{otherwise}",
             )
             return [problem]
         return []
