@@ -330,7 +330,7 @@ def warn_of_unknown_keys(
         valid: All keys of the config.
         reported: Keys to skip because they cause an error.
     """
-    by_name = {_normalized(key.removeprefix(prefix)): key for key in valid}
+    keys_by_normalized_name = {_normalized(key.removeprefix(prefix)): key for key in valid}
     for key in map(str, keys_of(source)):
         if key in valid or key in reported:
             continue
@@ -341,13 +341,13 @@ def warn_of_unknown_keys(
                 origin_of(source, key),
                 key,
             )
-        elif nearest := _intended_key(key, prefix, by_name, is_shared=False):
+        elif nearest := _intended_key(key, prefix, keys_by_normalized_name, is_shared=False):
             warn_of_unknown_key(key + origin_of(source, key), nearest)
     variables = set(map(variable_of, valid))
     for start, name in variables_of(source):
         if name in variables or _SERVICE_LINK.search(name):
             continue
-        if nearest := _intended_key(name, prefix, by_name, is_shared=not start):
+        if nearest := _intended_key(name, prefix, keys_by_normalized_name, is_shared=not start):
             warn_of_unknown_key(start + name, f"{start}{variable_of(nearest)} ({nearest})")
 
 
