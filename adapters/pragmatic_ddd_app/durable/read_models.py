@@ -136,9 +136,12 @@ def _reasons_to_keep(table: sa.Table, emptied: Sequence[sa.Table]) -> Iterator[s
     for aggregate in _mappers_below(AggregateRoot):
         if table in _tables_owned_by(aggregate):
             yield f"which belongs to the aggregate {aggregate.class_.__name__}: use another one"
+    names = {table.fullname}
+    if table.schema == table.metadata.schema:  # a foreign key may omit the default schema
+        names.add(table.name)
     for other in table.metadata.tables.values():
         targets = {key.target_fullname.rpartition(".")[0] for key in other.foreign_keys}
-        if other not in emptied and not targets.isdisjoint({table.name, table.fullname}):
+        if other not in emptied and not targets.isdisjoint(names):
             yield f"to which {other.fullname} has a foreign key: list both, or remove that key"
 
 

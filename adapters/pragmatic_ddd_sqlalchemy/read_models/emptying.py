@@ -1,7 +1,7 @@
 """Deletes all rows of a read model's tables, and no others."""
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import sqlalchemy as sa
 
@@ -9,14 +9,29 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 
+# Both queries spell a name as the catalog does, so that equal names mean the same table.
+_CATALOG_NAME = {
+    "postgresql": """
+SELECT CAST(to_regclass(
+    concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text)))) AS text)
+""",
+    "mysql": """
+SELECT CONCAT(table_schema, '.', table_name) FROM information_schema.tables
+WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
+""",
+    "sqlite": """
+SELECT name FROM sqlite_master
+WHERE type = 'table' AND name = :name COLLATE NOCASE AND :schema IS NULL
+""",
+}
 _REFERRING_TABLES = {
     "postgresql": """
-SELECT t.relname FROM pg_constraint AS c JOIN pg_class AS t ON t.oid = c.conrelid
+SELECT CAST(CAST(c.conrelid AS regclass) AS text) FROM pg_constraint AS c
 WHERE c.conparentid = 0 AND c.confrelid = to_regclass(
     concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text))))
 """,
     "mysql": """
-SELECT table_name FROM information_schema.key_column_usage
+SELECT CONCAT(table_schema, '.', table_name) FROM information_schema.key_column_usage
 WHERE referenced_table_schema = COALESCE(:schema, DATABASE()) AND referenced_table_name = :name
 """,
     "sqlite": """
@@ -76,13 +91,19 @@ def _foreign_keys_suspended(connection: sa.Connection) -> Iterator[None]:
 
 def _check_foreign_keys(tables: Sequence[sa.Table], connection: sa.Connection) -> None:
     """Read the catalog, because a delete also cascades to tables that this code does not know."""
-    listed = {table.name.lower() for table in tables}
+    listed = {name for table in tables for name in _read_names(_CATALOG_NAME, table, connection)}
     for table in tables:
-        location = {"schema": schema_of(table, connection), "name": table.name}
-        query = TableSql(table, _REFERRING_TABLES).on(connection)
-        for name in query.execute(connection, location).scalars().all():
-            if name.lower() not in listed:
+        for name in _read_names(_REFERRING_TABLES, table, connection):
+            if name not in listed:
                 raise SubscriptionError(
                     f"a rebuild would empty table {table.fullname}, to which {name} has a foreign "
                     "key: list both, or remove that key"
                 )
+
+
+def _read_names(
+    sql_by_dialect: Mapping[str, str], table: sa.Table, connection: sa.Connection
+) -> Sequence[str]:
+    location = {"schema": schema_of(table, connection), "name": table.name}
+    query = TableSql(table, sql_by_dialect).on(connection)
+    return query.execute(connection, location).scalars().all()

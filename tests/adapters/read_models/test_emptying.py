@@ -1,13 +1,14 @@
 """A rebuild empties all of a read model's tables, and no others."""
 
 import sqlite3
+import uuid
 
 import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd_sqlalchemy.read_models.emptying import delete_rows
-from tests.adapters.durable.service import change, on_every_database, rows
+from pragmatic_ddd_sqlalchemy.read_models.emptying import delete_rows, empty_tables
+from tests.adapters.durable.service import change, on_every_database, on_servers, rows
 from tests.adapters.read_models.journal import (
     TABLES,
     Note,
@@ -33,9 +34,21 @@ def metadata(database):
     metadata.drop_all(database)
 
 
-def a_table(name, metadata, *columns):
+@pytest.fixture
+def other_schema(database, metadata):
+    name = f"other_{uuid.uuid4().hex[:12]}"
+    with database.begin() as connection:
+        connection.execute(sa.schema.CreateSchema(name))
+    yield name
+    with database.begin() as connection:
+        metadata.drop_all(connection)
+        connection.execute(sa.schema.DropSchema(name))
+    metadata.clear()
+
+
+def a_table(name, metadata, *columns, schema=None):
     id_column = sa.Column("id", sa.Integer, primary_key=True, autoincrement=False)
-    return sa.Table(name, metadata, id_column, *columns)
+    return sa.Table(name, metadata, id_column, *columns, schema=schema)
 
 
 @on_every_database
@@ -88,6 +101,42 @@ def test_foreign_key_that_only_the_database_knows_is_refused(database, app, tran
         a_loader(app, transactions).run()
     with pytest.raises(SubscriptionError, match="comments has a foreign key"):
         app.read_models.rebuild("journal", dry_run=True)
+
+
+@on_servers
+def test_foreign_key_from_a_namesake_in_another_schema_is_refused(database, metadata, other_schema):
+    report = a_table("orders", metadata, schema=other_schema)
+    report_id = sa.Column("report_id", sa.ForeignKey(report.c.id, ondelete="CASCADE"))
+    orders = a_table("orders", metadata, report_id)
+    metadata.create_all(database)
+    with database.begin() as connection:
+        connection.execute(sa.insert(report).values(id=1))
+        connection.execute(sa.insert(orders).values(id=7, report_id=1))
+
+    with (
+        database.begin() as connection,
+        pytest.raises(SubscriptionError, match="orders has a foreign key"),
+    ):
+        empty_tables([report], connection)
+    assert rows(database, "SELECT id FROM orders") == [(7,)]
+
+    with database.begin() as connection:
+        empty_tables([report, orders], connection)
+    assert rows(database, "SELECT id FROM orders") == []
+
+
+@pytest.mark.parametrize("default_schema", [None, "shop"])
+def test_foreign_key_without_a_schema_protects_only_the_default_schema(default_schema):
+    metadata = sa.MetaData(schema=default_schema)
+    orders = a_table("orders", metadata)
+    a_table("lines", metadata, sa.Column("order_id", sa.ForeignKey("orders.id")))
+    report = a_table("orders", metadata, schema="reports")
+    app = unstarted()
+
+    app.read_model("report", tables=[report])(add_note)
+
+    with pytest.raises(SubscriptionError, match="lines has a foreign key"):
+        app.read_model("orders", tables=[orders])(add_note)
 
 
 @pytest.mark.parametrize(
