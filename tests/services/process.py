@@ -14,6 +14,7 @@ from typing import Self
 from tests.services.error import ServiceError
 
 _POLL_SECONDS = 0.02
+_FREEZE_LIMIT = dt.timedelta(seconds=30)
 
 
 @dataclass(frozen=True)
@@ -70,6 +71,29 @@ def holds(condition: Callable[[], bool], limit: dt.timedelta) -> bool:
             return False
         time.sleep(_POLL_SECONDS)
     return True
+
+
+def freeze(pid: int) -> None:
+    """Send SIGSTOP and wait until it has taken effect. SIGCONT resumes the process.
+
+    Linux delivers the signal to one thread, which stops the others when it next runs. Until then,
+    the process can still respond to requests.
+
+    Raises:
+        ServiceError: The process exited, or did not stop in time.
+    """
+    os.kill(pid, signal.SIGSTOP)
+    if not holds(lambda: is_frozen(pid), _FREEZE_LIMIT):
+        raise ServiceError(f"process {pid} did not freeze within {_FREEZE_LIMIT}")
+
+
+def is_frozen(pid: int) -> bool:
+    """Return whether SIGSTOP has suspended every thread of the process."""
+    states = set()
+    for thread in Path(f"/proc/{pid}/task").glob("[0-9]*"):
+        with suppress(OSError):  # the thread has exited
+            states.add(_stat_fields(thread)[0])
+    return states == {"T"}
 
 
 def processes_in(directory: Path, program: str) -> list[Process]:
@@ -139,13 +163,18 @@ def run(
         raise ServiceError(f"{Path(command[0]).name} failed with exit code {done.returncode}", log)
 
 
+def _stat_fields(folder: Path) -> list[str]:
+    """Return the fields of ``stat`` that follow the name, which may contain spaces."""
+    return (folder / "stat").read_text().rpartition(")")[2].split()
+
+
 def _start_time(pid: int) -> int | None:
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
+        fields = _stat_fields(Path(f"/proc/{pid}"))
     except OSError:
         return None
-    # The name in parentheses may hold blanks; after it fields are counted from 0, the state.
-    fields = stat.rpartition(")")[2].split()
-    state, threads, started = fields[0], int(fields[17]), int(fields[19])
+    state = fields[0]
+    threads = int(fields[17])
+    started = int(fields[19])
     # A zombie main thread with other live threads is still exiting and holds its ports.
     return None if state in "ZX" and threads <= 1 else started

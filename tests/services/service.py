@@ -3,6 +3,8 @@
 import datetime as dt
 import shutil
 import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -10,7 +12,7 @@ from pathlib import Path
 from tests.services.error import ServiceError
 from tests.services.folder import TEMPORARY, exclusive
 from tests.services.port import Port
-from tests.services.process import Process, holds, launch
+from tests.services.process import Process, freeze, holds, launch
 from tests.services.server import IServer
 
 START_LIMIT = dt.timedelta(minutes=3)
@@ -100,6 +102,22 @@ class Service:
     def kill(self) -> None:
         """Kill the server to simulate a crash. ``start`` recovers its data."""
         self._end(signal.SIGKILL)
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Suspend the server's process during the block. Its connections stay open.
+
+        Raises:
+            ServiceError: It is not running, or did not freeze in time.
+        """
+        process = self.process
+        if process is None:
+            raise ServiceError("cannot freeze a server that is not running", self.log)
+        try:
+            freeze(process.pid)
+            yield
+        finally:
+            process.send(signal.SIGCONT)
 
     def _prepare(self) -> None:
         self.server.clean_up()

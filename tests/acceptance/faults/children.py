@@ -15,6 +15,8 @@ from typing import Self
 
 import attrs
 
+from tests.services.process import is_frozen
+
 
 @attrs.define(eq=False)
 class Child:
@@ -64,7 +66,7 @@ class Child:
 
     def has_stopped(self) -> bool:
         """Return whether it is suspended by SIGSTOP."""
-        return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+        return is_frozen(self.pid)
 
     def wait(self, timeout_seconds: float) -> int:
         """Wait for its end, and return its status.

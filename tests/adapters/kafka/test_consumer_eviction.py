@@ -19,6 +19,7 @@ from pragmatic_ddd_kafka import KafkaEventManager
 from tests.adapters.kafka.shop import OrderPaid, Topics, an_event_manager, wait_until
 from tests.adapters.kafka.stage import Stage
 from tests.script import ROOT, child_environment
+from tests.services.process import freeze
 from tests.services.service import Service
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(120)]
@@ -151,7 +152,7 @@ def test_suspended_member_drops_its_buffered_records(stage: Stage, tmp_path: Pat
     with a_member(stage, tmp_path) as member:
         stage.publish(AGGREGATES, range(20))
         member.wait_for(20)
-        member.process.send_signal(signal.SIGSTOP)
+        freeze(member.process.pid)
         before = len(member.done())
 
         stage.join()

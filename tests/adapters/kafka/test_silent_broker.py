@@ -1,12 +1,10 @@
 """A frozen broker: calls return in time, and no record arrives out of order later."""
 
 import datetime as dt
-import signal
 import time
 from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 
 import attrs
@@ -47,17 +45,6 @@ def manager(own_broker: Service, topic: str) -> Iterator[KafkaEventManager]:
         yield manager
 
 
-@contextmanager
-def frozen(broker: Service) -> Iterator[None]:
-    process = broker.process
-    assert process is not None
-    process.send(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        process.send(signal.SIGCONT)
-
-
 def is_sent(manager: KafkaEventManager, message: OutboxMessage) -> bool:
     (answer,) = manager.publish_many([message])
     return isinstance(answer, Receipt)
@@ -72,7 +59,7 @@ def test_concurrent_sends_return_within_the_longest_call(
             manager.publish_stored(a_stored_event(aggregate_id=str(number)))
         return time.monotonic() - begun
 
-    with frozen(own_broker), ThreadPoolExecutor(8) as threads:
+    with own_broker.frozen(), ThreadPoolExecutor(8) as threads:
         longest = max(threads.map(send, range(24)))
 
     assert longest <= manager.longest_call.total_seconds() + TOLERANCE_SECONDS
@@ -83,7 +70,7 @@ def test_publish_many_returns_within_the_longest_call(
 ) -> None:
     messages = [a_stored_event(aggregate_id=str(number)) for number in range(200)]
 
-    with frozen(own_broker):
+    with own_broker.frozen():
         begun = time.monotonic()
         answers = manager.publish_many(messages)
         took = time.monotonic() - begun
@@ -119,7 +106,7 @@ def test_abandoned_records_do_not_reorder_events_when_the_broker_resumes(
 
     publish(events(0))
     for number in (1, 2):
-        with frozen(own_broker):
+        with own_broker.frozen():
             for _ in range(2):
                 manager.publish_many(events(number))
         publish(events(number))
@@ -174,7 +161,7 @@ def test_shutdown_during_a_hung_send_is_bounded(
 
     producer = manager._producer
     assert producer is not None
-    with frozen(own_broker), ThreadPoolExecutor(1) as thread:
+    with own_broker.frozen(), ThreadPoolExecutor(1) as thread:
         sending = thread.submit(send)
         wait_until(lambda: producer._in_flight)
         begun = time.monotonic()
@@ -205,7 +192,7 @@ def test_a_shutdown_of_many_consumers_is_as_short_as_that_of_one(
     with manager:
         wait_until(lambda: is_sent(manager, a_stored_event()))
         wait_until(lambda: handled)
-        with frozen(own_broker):
+        with own_broker.frozen():
             begun = time.monotonic()
             manager.shutdown()
             assert time.monotonic() - begun < 12
@@ -222,7 +209,7 @@ def test_a_relay_counts_no_attempt_while_the_broker_is_frozen(
             store=store, publisher=manager, config=OutboxRelayConfig(max_attempts=1)
         )
 
-        with frozen(own_broker):
+        with own_broker.frozen():
             done = relay.run_once()
 
         assert (done.sent, done.dead, done.claimed) == (0, 0, 20)

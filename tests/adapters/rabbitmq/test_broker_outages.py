@@ -3,7 +3,6 @@
 import contextlib
 import datetime as dt
 import os
-import signal
 import subprocess
 import threading
 import time
@@ -70,17 +69,6 @@ def own_space(own_broker: Service) -> Iterator[Space]:
 def publisher(own_broker: Service, own_space: Space) -> Iterator[RabbitMqEventManager]:
     with an_event_manager(own_space.exchange, url=own_broker.url, **_TIMEOUTS) as events:
         yield events
-
-
-@contextlib.contextmanager
-def frozen(broker: Service) -> Iterator[None]:
-    process = broker.process
-    assert process is not None
-    process.send(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        process.send(signal.SIGCONT)
 
 
 @contextlib.contextmanager
@@ -195,7 +183,7 @@ def test_a_frozen_broker_causes_a_timeout_and_no_duplicates(
 ) -> None:
     publisher.publish_stored(a_stored_event())
     messages = [a_stored_event(), a_stored_event()]
-    with frozen(own_broker):
+    with own_broker.frozen():
         kinds = [type(fails_in_time(publisher, messages[0])) for _ in range(3)]
     assert kinds == [EventUnconfirmedError, BrokerUnavailableError, BrokerUnavailableError]
 
@@ -210,7 +198,7 @@ def test_concurrent_sends_to_a_frozen_broker_share_one_connect_timeout(
 ) -> None:
     with (
         an_event_manager(own_space.exchange, url=own_broker.url, **_TIMEOUTS) as events,
-        frozen(own_broker),
+        own_broker.frozen(),
     ):
         answers: list[Exception] = []
         begun = time.monotonic()
@@ -289,7 +277,7 @@ def test_consuming_resumes_in_order_after_the_broker_was_frozen(
     with consumer:
         for number in range(20):
             publisher.publish_stored(stored(an_order_paid(number)))
-        with frozen(own_broker):
+        with own_broker.frozen():
             gate.set()
             wait_until(lambda: bool(handled))
             if heartbeat_seconds == 1:

@@ -11,6 +11,7 @@ import redis
 from pragmatic_ddd_redis import RedisStreamsEventManager
 from tests.adapters.redis.consumer_process import a_consumer, recorded, wait_until
 from tests.adapters.redis.shop import OrderPaid, an_event_manager, entries, forget, unique
+from tests.services.process import freeze
 
 pytestmark = pytest.mark.service("redis")
 
@@ -154,7 +155,7 @@ def test_a_member_that_resumes_after_a_suspension_stops_reading(
     with a_consumer(**settings) as first:
         total = _publish_until(publisher, 0, lambda: first.pid in _members(client, record))
         _publish(publisher, range(total, total + 20))
-        first.send_signal(signal.SIGSTOP)
+        freeze(first.pid)
         with a_consumer(**settings) as second:
             both = {first.pid, second.pid}
             total = _publish_until(publisher, total + 20, lambda: _members(client, record) == both)

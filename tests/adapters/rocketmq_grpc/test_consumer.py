@@ -34,6 +34,7 @@ from tests.adapters.rocketmq_grpc.shop import (
     unique,
 )
 from tests.services.admin import MessageType, create_consumer_group, create_topic
+from tests.services.process import freeze
 from tests.services.rocketmq_messages import stored_messages
 from tests.services.service import Service
 
@@ -203,7 +204,7 @@ def test_resumed_process_skips_events_with_expired_leases(
         stopped.wait_for_line("started")
         publish(publisher, range(1))
         stopped.wait_for_line("total 0")
-        stopped.process.send_signal(signal.SIGSTOP)
+        freeze(stopped.process.pid)
         publish(publisher, range(1, 4))
         with a_consumer(topic, calls, consumer_group=group, **settings):
             _wait_until(lambda: any(_total(event) == 3 for _, event in calls.so_far()))
@@ -266,18 +267,13 @@ def test_consumer_resumes_after_a_proxy_restart(
 def test_consumer_resumes_after_the_proxy_was_frozen(
     topic: str, calls: SubscriberCalls, proxy: Service
 ) -> None:
-    process = proxy.process
-    assert process is not None
     with a_consumer(topic, calls, endpoints=proxy.server.ports[0].address) as events:
         publish(events, range(2))
         assert totals(calls, 2) == [0, 1]
-        process.send(signal.SIGSTOP)
-        try:
+        with proxy.frozen():
             with an_event_manager(topic) as publisher:
                 publish(publisher, range(2, 4))
             _hold(1.0, lambda: len(calls.so_far()) == 2)
-        finally:
-            process.send(signal.SIGCONT)
 
         assert totals(calls, 4) == [0, 1, 2, 3]
 

@@ -1,7 +1,6 @@
 """Sender: one attempt each, bounded, many at once, and an end that leaves nobody waiting."""
 
 import datetime as dt
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -40,17 +39,6 @@ def _a_producer(address: str | None = None, *, window: int = 64) -> Iterator[Pro
         yield producer
     finally:
         producer.close(within=_TIMEOUT)
-
-
-@contextmanager
-def _frozen(proxy: Service) -> Iterator[None]:
-    process = proxy.process
-    assert process is not None
-    process.send(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        process.send(signal.SIGCONT)
 
 
 def _sent_in_the_end(producer: Producer, topic: str) -> SendReceipt:
@@ -121,7 +109,7 @@ def test_send_to_a_frozen_proxy_returns_within_longest_call(proxy: Service) -> N
     topic = a_topic()
     with _a_producer(_address(proxy)) as producer:
         _sent_in_the_end(producer, topic)
-        with _frozen(proxy):
+        with proxy.frozen():
             _takes_at_most(longest_call(_TIMEOUT), lambda: _fails(producer, topic))
             messages = [a_message(topic=topic, message_group=str(n)) for n in range(200)]
             begun = time.monotonic()
@@ -135,7 +123,7 @@ def test_send_to_a_frozen_proxy_returns_within_longest_call(proxy: Service) -> N
 def test_first_send_to_a_frozen_proxy_returns_within_longest_call(proxy: Service) -> None:
     """There is no route yet; of several topics only the first ones are asked for."""
     topics = [a_topic() for _ in range(5)]
-    with _frozen(proxy), _a_producer(_address(proxy)) as producer:
+    with proxy.frozen(), _a_producer(_address(proxy)) as producer:
         begun = time.monotonic()
         answers = producer.send_many([a_message(topic=topic) for topic in topics])
         assert time.monotonic() - begun < longest_call(_TIMEOUT).total_seconds()
@@ -171,7 +159,7 @@ def test_concurrent_sends_return_in_time(proxy: Service) -> None:
         def fail(_: int) -> None:
             _takes_at_most(longest_call(_TIMEOUT), lambda: _fails(producer, topic))
 
-        with _frozen(proxy), ThreadPoolExecutor(16) as threads:
+        with proxy.frozen(), ThreadPoolExecutor(16) as threads:
             list(threads.map(fail, range(16)))
         _sent_in_the_end(producer, topic)
 

@@ -194,11 +194,8 @@ def _start_processes(
 @contextmanager
 def _outage(broker: Service, fault: str) -> Iterator[None]:
     if fault == "freeze":
-        process = broker.process
-        assert process is not None
-        process.send(signal.SIGSTOP)
-        yield
-        process.send(signal.SIGCONT)
+        with broker.frozen():
+            yield
     else:
         {"stop": broker.stop, "kill": broker.kill}[fault]()
         yield

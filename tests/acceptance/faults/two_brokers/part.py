@@ -1,7 +1,6 @@
 """The two_brokers part of the run."""
 
 import datetime as dt
-import signal
 import subprocess
 import time
 from contextlib import ExitStack, contextmanager
@@ -20,7 +19,7 @@ from tests.acceptance.faults.two_brokers import service
 from tests.acceptance.faults.two_brokers.service import METADATA, OUTBOX, SERIALIZER, Counter
 from tests.acceptance.tally import arrivals, tally
 from tests.script import ROOT, child_environment
-from tests.services.process import holds
+from tests.services.process import freeze, holds
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
 
 _IDS = range(1, 21)
@@ -52,7 +51,7 @@ def run(*, quick: bool, folder: Path) -> dict[str, Any]:
             for channel in channels:
                 channel.increment_all()
                 channel.wait_for("the first events to be sent", channel.is_all_sent)
-            broker.process.send(signal.SIGSTOP)
+            freeze(broker.process.pid)
             _write_for(seconds, channels)
             for channel in channels:
                 channel.wait_for("sends to the live broker", channel.is_live_part_sent)
