@@ -153,9 +153,9 @@ class _Instance:
                 "skip the event. Otherwise restore the former name of the saga or the outbox, or "
                 "add the row through a session instead of SQL, and replay the event"
             )
-        if former := self.handler.timers.sagas.running_name(self.connection, self.row):
+        if former := self.handler.timers.sagas.former_name(self.connection, self.row):
             raise SagaCorrelationError(
-                f"{self} is running under the name {former}: stop the service, and run "
+                f"{self} is stored under the name {former}: stop the service, and run "
                 f"`pragmatic-ddd subscribers rename {former} {self.row['saga_type']} --merge`"
             )
         self.row["status"] = SagaStatus.COMPLETED.value  # it was purged between two runs

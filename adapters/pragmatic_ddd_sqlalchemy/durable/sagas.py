@@ -89,8 +89,8 @@ class SagaRows:
             yield name
             name = connection.scalar(query.where(columns.saga_type > name))
 
-    def running_name(self, connection: sa.Connection, row: SagaRow) -> str | None:
-        """Return the name of a saga that is running with this instance's key and state table."""
+    def former_name(self, connection: sa.Connection, row: SagaRow) -> str | None:
+        """Return the name of a saga that has started with this instance's key and state table."""
         columns = self._table.c
         outbox = row["outbox"]
         keys = [
@@ -100,7 +100,8 @@ class SagaRows:
             columns.owner_key.in_(keys),
             columns.state_schema == row["state_schema"],
             columns.state_table == row["state_table"],
-            columns.status == SagaStatus.RUNNING.value,
+            # A completed one counts, because its restart may be waiting under that name.
+            columns.status != SagaStatus.WAITING.value,
         )
         return connection.scalars(query).first()
 

@@ -14,8 +14,9 @@ from pragmatic_ddd import Saga, handles, starts_with
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_sqlalchemy import Versioned
+from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
 from tests.adapters.app.shop import eventually
-from tests.adapters.durable.service import HOUR, Echo, on_every_database, rows
+from tests.adapters.durable.service import HOUR, Echo, change, on_every_database, rows
 from tests.adapters.durable.test_moves import add_instance, expire_heartbeats, slow_on_servers
 from tests.adapters.durable.workflow import (
     Begun,
@@ -269,6 +270,31 @@ def test_an_instance_that_runs_under_a_former_name_is_not_taken_for_completed(
         idle(renamed)
     assert instances(database) == [(status, 2, 0)]
     assert log_of(database) == log
+
+
+def test_no_event_is_ignored_while_a_restart_waits_under_a_former_name(
+    app, new_engine, database, monkeypatch
+):
+    subscriptions = standalone_tables(None).subscriptions
+    with app:
+        run_once(app)
+    change(database, subscriptions, is_paused=1)
+    with app:
+        send(app, Begun, "second")
+        idle(app)
+    change(database, subscriptions, is_paused=0)
+    monkeypatch.setattr(Dunning, "aggregate_name", "durable.arrears")
+    with a_saga_app(new_engine(), sagas=[Dunning]) as renamed:
+        send(renamed, Moved, "paid")
+        idle(renamed)
+    expire_heartbeats(database)
+
+    ApplicationMoves(renamed).rename("durable.dunning", "durable.arrears", may_merge=True).run()
+
+    with renamed:
+        idle(renamed)
+    assert log_of(database) == ["second"]
+    assert instances(database) == [("COMPLETED", 2, 0)]
 
 
 def test_another_saga_with_the_same_key_does_not_prevent_a_restart(app, database):
