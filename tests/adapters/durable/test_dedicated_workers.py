@@ -127,3 +127,18 @@ def test_the_run_command_checks_its_selection(new_engine, monkeypatch, capsys, o
     monkeypatch.setattr(commands, "set_up_logging", lambda _: None)
     assert main(["run", "--app", "billing:app", *options.split()]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_later_heartbeats_do_not_repeat_the_missing_worker_warning(new_engine, database, caplog):
+    app = an_app(new_engine(), routers=billing([]))
+    app.start(roles=[])
+    app.shutdown()
+    change(database, TABLES.subscriptions, served_at=dt.datetime.now(dt.UTC) - HOUR)
+
+    try:
+        app.start(subscribers=["mail"])
+        app._lifecycle.runtime.durable.monitor._heartbeat()
+    finally:
+        app.shutdown()
+
+    assert caplog.text.count("which no worker is running") == 1

@@ -1,5 +1,6 @@
 """Retries, dead letters, pauses, batches and outages."""
 
+import datetime as dt
 import threading
 
 import pytest
@@ -13,6 +14,7 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.rows import utc
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,
@@ -294,3 +296,16 @@ def test_a_batch_is_not_repeated_if_marking_it_as_done_fails(app, database, monk
         assert app.wait_until_idle(PATIENCE)
     assert batches == [["a1", "a2", "a3"]]
     assert states(database) == [("DONE", 0)] * 3
+
+
+def test_a_probe_is_due_within_a_minute_even_if_the_retry_delay_is_longer(app, database):
+    @app.subscriber("ship", retry=Retry(first_delay=HOUR, pause_on=[ConnectionError]))
+    def ship(event: Step):
+        raise ConnectionError
+
+    with app:
+        publish(app, "a1")
+        assert app.wait_until_idle(PATIENCE)
+
+    ((probe_at,),) = rows(database, "SELECT probe_at FROM durable_subscription")
+    assert utc(probe_at) <= dt.datetime.now(dt.UTC) + dt.timedelta(minutes=1)

@@ -394,3 +394,19 @@ class Ambiguous(Unmapped):
 def test_an_invalid_saga_is_rejected_with_the_fix(new_engine, arguments, text):
     with pytest.raises((SubscriptionError, TypeError), match=text):
         a_saga_app(new_engine(), **arguments)
+
+
+def test_cancelling_an_early_event_keeps_the_later_ones(app, database):
+    with app:
+        send(app, Moved, "cancelled")
+        idle(app)
+        (timer,) = app.timers.search().entries
+        send(app, Moved, "kept")
+        idle(app)
+        assert app.timers.cancel([timer.id]) == 1
+
+        send(app, Begun, "start")
+        idle(app)
+
+    assert logs(database) == {"k": "start kept"}
+    assert not timer_names(database)

@@ -450,3 +450,16 @@ def test_a_changed_option_applies_to_new_events(store, former_option):
     store.register([MAIL])
     store.store(events("a1 a2"))
     assert [labels([queue]) for queue in claim(store, "mail")] == ["a1 a2"]
+
+
+@on_every_database
+def test_a_purge_keeps_the_deliveries_of_another_group(store, transactions, database):
+    other = SqlAlchemyDeliveryStore(transactions, TABLES, "billing", HOUR)
+    other.register([SHIP])
+    for group in (store, other):
+        group.store(events("a1"))
+        finish(group, claim(group))
+
+    store.purge(older_than=-HOUR, batch_size=10)
+
+    assert rows(database, "SELECT consumer_group FROM durable_delivery") == [("billing",)]

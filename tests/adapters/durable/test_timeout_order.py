@@ -1,6 +1,7 @@
 """A saga's timeout waits for its instance's earlier events, and for nothing else."""
 
 import datetime as dt
+import threading
 
 import pytest
 import sqlalchemy as sa
@@ -301,3 +302,25 @@ def test_slow_decoding_ends_a_batch_early(app, database, monkeypatch):
     schedule_reminders(app, database, 2)
     with app.engine.begin() as connection:
         assert [len(fire(app, connection).fired) for _ in range(3)] == [1, 1, 0]
+
+
+def test_an_early_event_does_not_expire_while_the_process_catches_up(app, database, monkeypatch):
+    checked = threading.Event()
+
+    def is_in_progress(_period):
+        checked.set()
+        return True
+
+    with app:
+        send(app, Moved, "early")
+        idle(app)
+    make_due(database)
+    monkeypatch.setattr(catching_up.CatchingUp, "is_in_progress", is_in_progress)
+
+    with app:
+        eventually(lambda: checked.is_set() or app.subscribers.with_dead_letters())
+        send(app, Begun, "start")
+        idle(app)
+        assert not app.subscribers.with_dead_letters()
+
+    assert logs(database) == {"k": "start early"}

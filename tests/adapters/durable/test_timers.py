@@ -15,6 +15,7 @@ from pragmatic_ddd.errors import (
     OutboxStoreError,
     UnitOfWorkError,
 )
+from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_relay import RelayService
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from tests.adapters.app.shop import eventually
@@ -259,3 +260,27 @@ def test_a_poll_takes_one_statement_and_follows_a_clock_step(app):
 
         firing.timers.clock = lambda now: now + 2 * HOUR
         assert firing.next_due(connection, MILLISECOND)
+
+
+def test_a_long_overdue_timer_that_fails_is_retried_after_a_minute(app, database):
+    add(app, "unreadable")
+    change(database, TABLES.timers, payload="{}")
+    firing = app._subscriptions.durable.firing(["relay"], None)
+    tomorrow = dt.datetime.now(dt.UTC).replace(microsecond=0) + 24 * HOUR
+    firing.timers.clock = lambda _: tomorrow
+
+    with app.engine.begin() as connection:
+        assert firing.fire(connection, TimerKind.EVENT).failed
+        assert firing.next_due(connection, HOUR) == {TimerKind.EVENT: dt.timedelta(minutes=1)}
+
+
+def test_a_commit_announces_the_earliest_of_its_timers(app):
+    delays = []
+    app._subscriptions.durable.firing(["relay"], None).timers.wake = delays.append
+
+    with app.session() as session, session.begin():
+        session.add(parcel := Parcel(id=1))
+        for name, hours in [("a", 2), ("b", 1), ("c", 3)]:
+            parcel.remind(name, name, after=hours * HOUR)
+
+    assert delays == [HOUR]
