@@ -61,8 +61,8 @@ class ConnectionSlots:
         if self._wanted <= self._limit:
             return None
         warning = (
-            f"durable subscribers may run {self._wanted} handlers with a session, but the pool of "
-            f"{self._capacity} connection(s) lets {self._limit} use theirs at a time"
+            f"durable subscribers may run {self._wanted} handlers with a session, but with a pool "
+            f"of {self._capacity} connection(s), only {self._limit} can hold one at a time"
         )
         share = self._share
         if self._has_reserves:
@@ -73,7 +73,9 @@ class ConnectionSlots:
             warning += ", and slow subscribers can stop the others"
         elif self._subscribers == self._capacity:
             warning += ", and slow subscribers can take the whole pool"
-        fix = f"raise pool_size + max_overflow to {self._recommended}, or lower the concurrency"
+        fix = f"raise pool_size + max_overflow to {self._recommended}"
+        if self._highest_concurrency > 1:
+            fix += ", or lower the concurrency"
         return warning, fix
 
     @contextlib.contextmanager

@@ -160,7 +160,7 @@ def test_a_small_pool_gets_a_warning_and_causes_no_timeout(database, new_engine,
     with app:
         eventually(lambda: states(database) == [("DONE", 0)] * 6)
     assert states(database, "failures > 0") == []
-    assert "raise pool_size + max_overflow to 9" in caplog.text
+    assert "raise pool_size + max_overflow to 9, or lower the concurrency" in caplog.text
 
 
 @pytest.mark.parametrize("batch_size", [None, 10])
