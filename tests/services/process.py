@@ -80,7 +80,8 @@ def freeze(pid: int) -> None:
     the process can still respond to requests.
 
     Raises:
-        ServiceError: The process exited, or did not stop in time.
+        ProcessLookupError: The process does not exist.
+        ServiceError: It did not stop in time.
     """
     os.kill(pid, signal.SIGSTOP)
     if not holds(lambda: is_frozen(pid), _FREEZE_LIMIT):
