@@ -23,6 +23,7 @@ from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_erro
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     SERVED_WITHIN,
     SubscriberSql,
+    find_read_model_table,
     has_tables,
 )
 from pragmatic_ddd_sqlalchemy.operations.timer_checks import OVERDUE_AFTER, abandoned_timers
@@ -120,6 +121,7 @@ class StoredWorkComparison:
                 yield from self._undeclared_subscriptions(connection, group)
                 yield from self._changed_options(group)
                 yield from self._unloaded_events(connection, group)
+                yield from self._abandoned_loads(connection, group)
 
     def timers(self, connection: sa.Connection) -> Iterator[Mismatch]:
         """Compare the schedules of the recurring events."""
@@ -329,6 +331,24 @@ class StoredWorkComparison:
                     problem=f"read model {name} has not been given the past events of "
                     + ", ".join(missing),
                     fix=f"once all workers run this code, run `{model.rebuild_command}`",
+                )
+
+    def _abandoned_loads(self, connection: sa.Connection, group: Group) -> Iterator[Mismatch]:
+        ordinary = self._names.difference(self._read_models)
+        paused = [name for name in group.subscribers if name in ordinary and group.is_paused(name)]
+        table = find_read_model_table(self._tables, connection) if paused else None
+        if table is None:
+            return
+        for name, status in read_statuses(connection, table, group.name).items():
+            if name in paused and status.is_loading:
+                count = self._count(connection, group, name)
+                yield Mismatch(
+                    problem=f"{_subject(group, name)} is paused until its past events are loaded, "
+                    f"but this code does not declare it with read_model{_unfinished(count)}",
+                    fix="run the release that declares the read model until it is READY, and only "
+                    "then roll back",
+                    count=count,
+                    is_served=status.has_loader,
                 )
 
     def _count(

@@ -6,6 +6,7 @@ from contextvars import ContextVar
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_sqlalchemy.dialects.sql import location_of
 from pragmatic_ddd_sqlalchemy.errors import DDL
 
 # The tables of the read model whose handler is running, if any.
@@ -26,13 +27,13 @@ def check_writes(connection: sa.Connection) -> None:
     sa.event.listen(connection, "before_execute", _check_statement)
 
 
-def _check_statement(_connection: sa.Connection, statement: object, *_: object) -> None:
-    allowed = {table.name for table in current_tables.get()}
+def _check_statement(connection: sa.Connection, statement: object, *_: object) -> None:
     table = statement.table if isinstance(statement, sa.UpdateBase) else None
-    is_users = isinstance(table, sa.TableClause) and DDL not in getattr(table, "info", ())
-    name = getattr(table, "name", "")
-    if allowed and is_users and name not in allowed:
+    if not isinstance(table, sa.TableClause) or DDL in getattr(table, "info", ()):
+        return
+    allowed = {location_of(listed, connection) for listed in current_tables.get()}
+    if allowed and location_of(table, connection) not in allowed:
         raise SubscriptionError(
-            f"the read model changes table {name}, which a rebuild would not empty: add it to "
-            "tables=[...], or move that change to a subscriber"
+            f"the read model changes table {table.fullname}, which a rebuild would not empty: add "
+            "it to tables=[...], or move that change to a subscriber"
         )

@@ -1,5 +1,6 @@
 """Checks the declarations of read models, and describes them to the loader."""
 
+import functools
 from collections.abc import Iterator, Sequence
 
 import sqlalchemy as sa
@@ -10,9 +11,11 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.subscribers import Subscription
 from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_sqlalchemy.dialects.sql import location_of
 from pragmatic_ddd_sqlalchemy.durable.tables import read_model_table
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
+from pragmatic_ddd_sqlalchemy.read_models.emptying import FOREIGN_KEY_FIX
 
 
 def checked_tables(name: str, given: object) -> tuple[sa.Table, ...]:
@@ -30,10 +33,13 @@ def checked_tables(name: str, given: object) -> tuple[sa.Table, ...]:
     return tuple(dict.fromkeys(tables))
 
 
-def check_read_models(wiring: Wiring, declared: Sequence[Subscription]) -> None:
+def check_read_models(
+    wiring: Wiring, declared: Sequence[Subscription], connection: sa.Connection | None = None
+) -> None:
     """Raise ``SubscriptionError`` if a read model among these could not be rebuilt."""
+    bind = connection or wiring.store.engine
     for model in declared:
-        for problem in _problems(wiring, model, declared) if model.tables else ():
+        for problem in _problems(wiring, model, declared, bind) if model.tables else ():
             raise SubscriptionError(f"read model {model.name!r}: {problem}")
 
 
@@ -73,6 +79,8 @@ def read_models_of(
             archive=archive,
             durable=timers.tables,
             states=define_read_model_table(wiring),
+            check_declaration=functools.partial(check_read_models, wiring, declared),
+            known_subscribers={handler.name for handler in declared},
             outbox_subscribers={handler.name for handler in declared if handler.saga is None},
             known_events={
                 event_name
@@ -85,19 +93,27 @@ def read_models_of(
 
 
 def _problems(
-    wiring: Wiring, model: Subscription, declared: Sequence[Subscription]
+    wiring: Wiring,
+    model: Subscription,
+    declared: Sequence[Subscription],
+    bind: sa.Engine | sa.Connection,
 ) -> Iterator[str]:
     if wiring.store.archive is None or wiring.outbox.timers is None:
         yield "pass Application(durable=True, archive=True), and create the new tables"
     # By name, because another MetaData can define or reflect the same table.
-    names = {table.fullname for table in model.tables}
-    namesakes = [table for table in wiring.metadata.tables.values() if table.fullname in names]
+    locations = {location_of(table, bind) for table in model.tables}
+    namesakes = [
+        table
+        for metadata in (wiring.metadata, *(table.metadata for table in model.tables))
+        for table in metadata.tables.values()
+        if location_of(table, bind) in locations
+    ]
     emptied = list(dict.fromkeys([*model.tables, *namesakes]))
     for table in emptied:
         for reason in _reasons_to_keep(table, emptied):
             yield f"a rebuild would empty table {table.fullname}, {reason}"
     for other in declared:
-        shared = [table for table in other.tables if table.fullname in names]
+        shared = [table for table in other.tables if location_of(table, bind) in locations]
         if other.name == model.name and set(other.tables) != set(model.tables):
             yield "declare all handlers of this name with read_model, and with the same tables"
         if other.name != model.name and shared:
@@ -142,7 +158,7 @@ def _reasons_to_keep(table: sa.Table, emptied: Sequence[sa.Table]) -> Iterator[s
     for other in table.metadata.tables.values():
         targets = {key.target_fullname.rpartition(".")[0] for key in other.foreign_keys}
         if other not in emptied and not targets.isdisjoint(names):
-            yield f"to which {other.fullname} has a foreign key: list both, or remove that key"
+            yield f"to which {other.fullname} has a foreign key: {FOREIGN_KEY_FIX}"
 
 
 def _mappers_below(base: type[object]) -> Iterator[orm.Mapper[object]]:

@@ -57,9 +57,9 @@ def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
     if status.read_model is not None and status.read_model.is_stalled:
         yield warning(
             f"{_subject(status)} is paused, and {status.build_progress}",
-            "the workers retry the load, so it continues once that is fixed"
+            "fix the cause of that error, and a worker will retry the load"
             if status.read_model.error
-            else "start a worker that declares it and can reach the broker, if there is one",
+            else "start a worker that declares it with read_model and can receive events",
         )
     elif status.pause_error:
         yield warning(

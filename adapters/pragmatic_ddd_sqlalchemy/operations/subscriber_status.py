@@ -95,6 +95,9 @@ class SubscriberStatus(SubscriberBacklog):
         """The progress in words, if it is a read model that has not handled all past events."""
         if self.read_model is None or self.read_model.phase is ReadModelPhase.READY:
             return None
+        # After a rollback to an ordinary subscriber, no process records the end of the phase.
+        if not (self.read_model.is_loading or self.pending or self.retrying or self.failed):
+            return None
         return self.read_model.summary
 
 

@@ -1,7 +1,7 @@
 """A read model, as the code of one process declares it."""
 
 import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import attrs
 import sqlalchemy as sa
@@ -23,6 +23,9 @@ class ReadModel:
         archive: Its archive.
         durable: The tables of durable subscribers.
         states: The table of read models.
+        check_declaration: Repeats the application's checks with a connection, which knows the
+            default schema. It raises ``SubscriptionError``.
+        known_subscribers: The names of all subscribers and sagas of the application.
         outbox_subscribers: The group's subscribers other than sagas, whose timers also create
             deliveries.
         known_events: All event names and aliases of the application.
@@ -36,6 +39,8 @@ class ReadModel:
     archive: sa.Table
     durable: DurableTables
     states: sa.Table
+    check_declaration: Callable[[sa.Connection], None]
+    known_subscribers: Collection[str]
     outbox_subscribers: Collection[str]
     known_events: Collection[str]
 

@@ -9,6 +9,8 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 
+FOREIGN_KEY_FIX = "remove that key, or add that table to tables=[...] if it may be emptied too"
+
 # Both queries spell a name as the catalog does, so that equal names mean the same table.
 _CATALOG_NAME = {
     "postgresql": """
@@ -97,7 +99,7 @@ def _check_foreign_keys(tables: Sequence[sa.Table], connection: sa.Connection) -
             if name not in listed:
                 raise SubscriptionError(
                     f"a rebuild would empty table {table.fullname}, to which {name} has a foreign "
-                    "key: list both, or remove that key"
+                    f"key: {FOREIGN_KEY_FIX}"
                 )
 
 

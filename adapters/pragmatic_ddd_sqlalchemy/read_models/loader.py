@@ -172,8 +172,9 @@ class Loader:
             if connection.scalar(sa.select(sa.exists().select_from(table))):
                 raise SubscriptionError(
                     f"table {table.fullname} already has rows. If you renamed the read model, use "
-                    "`pragmatic-ddd subscribers rename --merge`. Otherwise remove any subscriber "
-                    f"that wrote them, and run `{self.model.rebuild_command}` to replace them"
+                    "`pragmatic-ddd subscribers rename OLD NEW --merge`. Otherwise remove any "
+                    f"subscriber that wrote them, and run `{self.model.rebuild_command}` to "
+                    "replace them"
                 )
 
     def _skip_missing_events(self) -> None:

@@ -70,6 +70,7 @@ def review_history(
     Raises:
         SubscriptionError: The read model cannot be loaded until an operator acts.
     """
+    transactions.read(model.check_declaration)
     transactions.read(functools.partial(_check_subscriptions, model))
     if missing := transactions.read(model.missing_columns):
         raise SubscriptionError(f"the database lacks {', '.join(missing)}: apply your migrations")
@@ -82,6 +83,7 @@ def review_history(
         )
     overview = transactions.read(functools.partial(_read_overview, model))
     warnings = list(_warnings(overview))
+    warnings += transactions.read(functools.partial(_former_subscriber_warnings, model))
     if (aggregate := snapshot.aggregate_with_decreasing_version()) is not None:
         warnings.append(
             f"the version of {aggregate} decreases from one event to the next, so its events are "
@@ -130,6 +132,18 @@ def _check_subscriptions(model: ReadModel, connection: sa.Connection) -> None:
             "handle. If the event was renamed, add that name to its aliases; otherwise finish the "
             f"deploy, or run `pragmatic-ddd subscribers remove {arguments}`"
         )
+
+
+def _former_subscriber_warnings(model: ReadModel, connection: sa.Connection) -> list[str]:
+    """Name the possible former writers of its tables. A subscriber's tables are not stored."""
+    rows = ReadModelState(model).subscriptions.read(connection).rows
+    names = {row["subscriber"] for row in rows if row["event_type"] in model.topics}
+    return [
+        f"subscriber {name!r} receives some of the same events, but this code does not declare it. "
+        "If it writes to these tables, a rollback would apply events twice: run "
+        f"`pragmatic-ddd subscribers remove {shlex.quote(name)}`"
+        for name in sorted(names.difference(model.known_subscribers))
+    ]
 
 
 def _gaps(

@@ -5,10 +5,13 @@ import uuid
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
 
+from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_app import Retry
 from pragmatic_ddd_sqlalchemy.read_models.emptying import delete_rows, empty_tables
-from tests.adapters.durable.service import change, on_every_database, on_servers, rows
+from tests.adapters.durable.service import Step, change, notes, on_every_database, on_servers, rows
 from tests.adapters.read_models.journal import (
     TABLES,
     Note,
@@ -148,6 +151,60 @@ def test_second_definition_of_a_protected_table_is_rejected(name, problem):
 
     with pytest.raises(SubscriptionError, match=problem):
         app.read_model("copy", tables=[a_table(name, sa.MetaData())])(add_note)
+
+
+@on_every_database
+@pytest.mark.parametrize(
+    ("name", "problem"),
+    [
+        ("orders", "belongs to the aggregate"),
+        ("outbox_archive", "belongs to the library"),
+        ("notes", "would delete the rows of"),
+    ],
+)
+def test_naming_the_default_schema_does_not_expose_a_protected_table(
+    database, new_engine, name, problem
+):
+    class Shop(orm.DeclarativeBase):
+        pass
+
+    class Order(Shop, AggregateRoot, name=f"order-{uuid.uuid4().hex}"):
+        __table__ = a_table("orders", Shop.metadata)
+
+    alias = a_table(name, Order.metadata, schema=sa.inspect(database).default_schema_name)
+    app = service(new_engine())
+    app.read_model("copy", tables=[alias])(add_note)  # the engine has not connected yet
+
+    with pytest.raises(SubscriptionError, match=problem):
+        app.read_models.rebuild("copy")
+
+
+@on_servers
+def test_handler_cannot_change_a_namesake_in_another_schema(
+    database, new_engine, metadata, other_schema
+):
+    report = a_table("notes", metadata, schema=other_schema)
+    metadata.create_all(database)
+    app = service(new_engine(), handler=None)
+    app.read_model("journal", tables=[report], retry=Retry(attempts=1))(add_note)
+
+    run(app, "a1")
+
+    assert notes(database) == []
+    [(error,)] = rows(database, "SELECT last_error FROM durable_delivery WHERE status = 'FAILED'")
+    assert "changes table notes" in error
+
+
+@on_every_database
+def test_handler_may_name_the_default_schema_of_its_table(database, new_engine):
+    alias = sa.table("notes", sa.column("label"), schema=sa.inspect(database).default_schema_name)
+
+    def handle(event: Step, session: orm.Session) -> None:
+        session.execute(sa.insert(alias).values(label=event.label))
+
+    run(service(new_engine(), handle), "a1")
+
+    assert notes(database) == ["a1"]
 
 
 def test_load_keeps_the_deliveries_of_a_namesake_in_another_group(database, app):
