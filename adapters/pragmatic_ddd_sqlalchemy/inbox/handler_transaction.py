@@ -40,7 +40,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translate_error,
     translated,
 )
-from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection
+from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection, SqliteStatements
 from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
 from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
@@ -314,12 +314,19 @@ class _Guard:
         self._begun = self.session.get_transaction(), connection.get_transaction()
         if self.call is not None:
             held = HeldConnection(connection, self.watch, self.call)
+            if held.sqlite is not None:
+                self._track_statements(connection, held.sqlite)
             self._until_exit.enter_context(self.call.on_abandon(held.take_away))
-            if connection.dialect.name == "sqlite":  # an interrupted write ends the transaction
-                _add_listener(connection, "before_cursor_execute", self.check_call)
-                self._until_exit.callback(
-                    _remove_listener, connection, "before_cursor_execute", self.check_call
-                )
+
+    def _track_statements(self, connection: sa.Connection, statements: SqliteStatements) -> None:
+        listeners: dict[str, Callable[..., None]] = {
+            "before_cursor_execute": statements.before_execute,
+            "after_cursor_execute": statements.after_execute,
+        }
+        for name, listener in listeners.items():
+            _add_listener(connection, name, listener)
+            self._until_exit.callback(_remove_listener, connection, name, listener)
+        self._until_exit.callback(statements.close_interrupted)
 
     def check_call(self, *_: object) -> None:
         """Raise if a timeout or a skip has ended the handler's call."""

@@ -103,6 +103,28 @@ def test_a_hung_thread_frees_its_connection_and_commits_nothing(
     assert states(database) == [("FAILED", 1), ("DONE", 0)]
 
 
+@pytest.mark.parametrize("is_in_query", [False, True])
+def test_an_unread_result_does_not_keep_sqlite_locked(app, database, time_out, wake, is_in_query):
+    results = []
+
+    @app.subscriber("pdf", timeout=HOUR, retry=ONCE)
+    def render(event: Step, session: orm.Session):
+        session.execute(sa.insert(Note).values(label=event.label))
+        results.append(session.execute(sa.text("SELECT name FROM sqlite_master")))
+        time_out()
+        if is_in_query:
+            session.execute(sa.text(SLOW_QUERIES["sqlite"]))
+        wake.wait(PATIENCE.total_seconds())
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("FAILED", 1)])
+        wake.set()
+        eventually(lambda: not has_abandoned_handler(app))
+
+    assert notes(database) == []
+
+
 @on_every_database
 @pytest.mark.parametrize("reaction", ["hangs in a query", "returns", "keeps running"])
 def test_a_hung_task_is_cancelled_and_commits_nothing(database, time_out, wake, reaction):
