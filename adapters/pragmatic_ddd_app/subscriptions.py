@@ -139,7 +139,8 @@ class Subscriptions:
     def read_models(self) -> dict[str, ReadModel]:
         """Return the read models by name, or raise ``SubscriptionError``."""
         group = None if self.durable is None else self.durable.group
-        return read_models_of(self._wiring, group, self.declared)
+        served_elsewhere = self.durable.config.served_elsewhere if self.durable else ()
+        return read_models_of(self._wiring, group, self.declared, served_elsewhere)
 
     def prepare(self, manager: IEventManager, roles: Collection[str]) -> None:
         """Name the consumed events to an event manager, and register the roles' subscribers."""

@@ -1,13 +1,13 @@
 """Keeps a read model's handler from doing what a rebuild would repeat."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd_sqlalchemy.dialects.sql import location_of
 from pragmatic_ddd_sqlalchemy.errors import DDL
+from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
 
 # The tables of the read model whose handler is running, if any.
 current_tables: ContextVar[Sequence[sa.Table]] = ContextVar("read_model_tables", default=())
@@ -27,13 +27,22 @@ def check_writes(connection: sa.Connection) -> None:
     sa.event.listen(connection, "before_execute", _check_statement)
 
 
-def _check_statement(connection: sa.Connection, statement: object, *_: object) -> None:
+def _check_statement(
+    connection: sa.Connection,
+    statement: object,
+    _multiparams: object,
+    _params: object,
+    execution_options: Mapping[str, object],
+) -> None:
     table = statement.table if isinstance(statement, sa.UpdateBase) else None
     if not isinstance(table, sa.TableClause) or DDL in getattr(table, "info", ()):
         return
-    allowed = {location_of(listed, connection) for listed in current_tables.get()}
-    if allowed and location_of(table, connection) not in allowed:
+    changed = TableName.of(table, execution_options)
+    options = connection.get_execution_options()
+    allowed = [TableName.of(listed, options) for listed in current_tables.get()]
+    if allowed and not any(changed.matches(name, connection) for name in allowed):
         raise SubscriptionError(
-            f"the read model changes table {table.fullname}, which a rebuild would not empty: add "
-            "it to tables=[...], or move that change to a subscriber"
+            f"the read model changes table {changed}, but a rebuild would empty only "
+            f"{', '.join(map(str, allowed))}: move that change to a subscriber, or add the table "
+            "to tables=[...] if it belongs to the read model"
         )

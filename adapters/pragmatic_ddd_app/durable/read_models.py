@@ -1,7 +1,7 @@
 """Checks the declarations of read models, and describes them to the loader."""
 
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -11,11 +11,11 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.subscribers import Subscription
 from pragmatic_ddd_app.wiring import Wiring
-from pragmatic_ddd_sqlalchemy.dialects.sql import location_of
 from pragmatic_ddd_sqlalchemy.durable.tables import read_model_table
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.emptying import FOREIGN_KEY_FIX
+from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
 
 
 def checked_tables(name: str, given: object) -> tuple[sa.Table, ...]:
@@ -33,14 +33,11 @@ def checked_tables(name: str, given: object) -> tuple[sa.Table, ...]:
     return tuple(dict.fromkeys(tables))
 
 
-def check_read_models(
-    wiring: Wiring, declared: Sequence[Subscription], connection: sa.Connection | None = None
-) -> None:
+def check_read_models(wiring: Wiring, declared: Sequence[Subscription]) -> None:
     """Raise ``SubscriptionError`` if a read model among these could not be rebuilt."""
-    bind = connection or wiring.store.engine
     for model in declared:
-        for problem in _problems(wiring, model, declared, bind) if model.tables else ():
-            raise SubscriptionError(f"read model {model.name!r}: {problem}")
+        if model.tables:
+            _check_read_model(wiring, model, declared, wiring.store.engine)
 
 
 def define_read_model_table(wiring: Wiring) -> sa.Table:
@@ -49,7 +46,10 @@ def define_read_model_table(wiring: Wiring) -> sa.Table:
 
 
 def read_models_of(
-    wiring: Wiring, group: str | None, declared: Sequence[Subscription]
+    wiring: Wiring,
+    group: str | None,
+    declared: Sequence[Subscription],
+    served_elsewhere: Collection[str],
 ) -> dict[str, ReadModel]:
     """Return the read models by name, after checking them against the aggregates' children."""
     # Not at the declaration: a relationship may name a class that has not been imported yet.
@@ -62,7 +62,7 @@ def read_models_of(
     timers = wiring.outbox.timers
     if archive is None or timers is None or group is None:
         return {}
-    tables = {handler.name: handler.tables for handler in declared if handler.tables}
+    models = {handler.name: handler for handler in declared if handler.tables}
     return {
         name: ReadModel(
             group=group,
@@ -74,13 +74,13 @@ def read_models_of(
                 for event in handler.event_types
                 for event_name in (event.event_type, *event.event_aliases)
             },
-            tables=tables[name],
+            tables=model.tables,
             outbox=wiring.store.table,
             archive=archive,
             durable=timers.tables,
             states=define_read_model_table(wiring),
-            check_declaration=functools.partial(check_read_models, wiring, declared),
-            known_subscribers={handler.name for handler in declared},
+            check_declaration=functools.partial(_check_read_model, wiring, model, declared),
+            known_subscribers={handler.name for handler in declared}.union(served_elsewhere),
             outbox_subscribers={handler.name for handler in declared if handler.saga is None},
             known_events={
                 event_name
@@ -88,8 +88,18 @@ def read_models_of(
                 for event_name in (event.event_type, *event.event_aliases)
             },
         )
-        for name in tables
+        for name, model in models.items()
     }
+
+
+def _check_read_model(
+    wiring: Wiring,
+    model: Subscription,
+    declared: Sequence[Subscription],
+    bind: sa.Engine | sa.Connection,
+) -> None:
+    for problem in _problems(wiring, model, declared, bind):
+        raise SubscriptionError(f"read model {model.name!r}: {problem}")
 
 
 def _problems(
@@ -101,19 +111,24 @@ def _problems(
     if wiring.store.archive is None or wiring.outbox.timers is None:
         yield "pass Application(durable=True, archive=True), and create the new tables"
     # By name, because another MetaData can define or reflect the same table.
-    locations = {location_of(table, bind) for table in model.tables}
+    options = bind.get_execution_options()
+    names = [TableName.of(table, options) for table in model.tables]
+
+    def is_listed(table: sa.Table) -> bool:
+        return any(name.matches(TableName.of(table, options), bind) for name in names)
+
     namesakes = [
         table
         for metadata in (wiring.metadata, *(table.metadata for table in model.tables))
         for table in metadata.tables.values()
-        if location_of(table, bind) in locations
+        if is_listed(table)
     ]
     emptied = list(dict.fromkeys([*model.tables, *namesakes]))
     for table in emptied:
         for reason in _reasons_to_keep(table, emptied):
             yield f"a rebuild would empty table {table.fullname}, {reason}"
     for other in declared:
-        shared = [table for table in other.tables if location_of(table, bind) in locations]
+        shared = [table for table in other.tables if is_listed(table)]
         if other.name == model.name and set(other.tables) != set(model.tables):
             yield "declare all handlers of this name with read_model, and with the same tables"
         if other.name != model.name and shared:

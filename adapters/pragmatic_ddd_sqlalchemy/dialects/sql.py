@@ -17,21 +17,13 @@ TABLE = "{table}"
 _NO_PARAMETERS: Mapping[str, object] = {}
 
 
-def schema_of(table: sa.TableClause, bind: sa.Engine | sa.Connection) -> str | None:
+def schema_of(table: sa.Table, bind: sa.Engine | sa.Connection) -> str | None:
     """Return a table's schema after ``schema_translate_map``; ``None`` for the default schema."""
     translations = bind.get_execution_options().get("schema_translate_map")
     if not translations:
         return table.schema
     schema: str | None = translations.get(table.schema, table.schema)
     return schema or None
-
-
-def location_of(table: sa.TableClause, bind: sa.Engine | sa.Connection) -> tuple[str | None, str]:
-    """Return a schema and a name that are equal for all definitions of one table.
-
-    The name of the default schema is unknown until the engine has connected.
-    """
-    return schema_of(table, bind) or bind.dialect.default_schema_name, table.name
 
 
 @attrs.frozen(eq=False)

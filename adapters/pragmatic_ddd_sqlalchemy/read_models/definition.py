@@ -23,9 +23,9 @@ class ReadModel:
         archive: Its archive.
         durable: The tables of durable subscribers.
         states: The table of read models.
-        check_declaration: Repeats the application's checks with a connection, which knows the
-            default schema. It raises ``SubscriptionError``.
-        known_subscribers: The names of all subscribers and sagas of the application.
+        check_declaration: Repeats the application's checks with a connection, which can resolve
+            an omitted schema. It raises ``SubscriptionError``.
+        known_subscribers: The application's subscribers and sagas, and those served elsewhere.
         outbox_subscribers: The group's subscribers other than sagas, whose timers also create
             deliveries.
         known_events: All event names and aliases of the application.

@@ -11,7 +11,15 @@ from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_sqlalchemy.read_models.emptying import delete_rows, empty_tables
-from tests.adapters.durable.service import Step, change, notes, on_every_database, on_servers, rows
+from tests.adapters.durable.service import (
+    Step,
+    change,
+    notes,
+    on_every_database,
+    on_postgresql,
+    on_servers,
+    rows,
+)
 from tests.adapters.read_models.journal import (
     TABLES,
     Note,
@@ -173,7 +181,7 @@ def test_naming_the_default_schema_does_not_expose_a_protected_table(
 
     alias = a_table(name, Order.metadata, schema=sa.inspect(database).default_schema_name)
     app = service(new_engine())
-    app.read_model("copy", tables=[alias])(add_note)  # the engine has not connected yet
+    app.read_model("copy", tables=[alias])(add_note)
 
     with pytest.raises(SubscriptionError, match=problem):
         app.read_models.rebuild("copy")
@@ -205,6 +213,49 @@ def test_handler_may_name_the_default_schema_of_its_table(database, new_engine):
     run(service(new_engine(), handle), "a1")
 
     assert notes(database) == ["a1"]
+
+
+@on_postgresql
+def test_protected_table_is_found_later_in_the_search_path(database, new_engine, other_schema):
+    schema = sa.inspect(database).default_schema_name
+    app = service(new_engine(connect_args={"options": f"-csearch_path={other_schema},{schema}"}))
+    app.read_model("copy", tables=[a_table("notes", sa.MetaData(), schema=schema)])(add_note)
+
+    with pytest.raises(SubscriptionError, match="would delete the rows of"):
+        app.read_models.rebuild("copy")
+
+
+@on_postgresql
+@pytest.mark.parametrize("route", ["search_path", "schema_translate_map"])
+def test_handler_may_omit_the_schema_of_its_table(
+    database, new_engine, metadata, other_schema, route
+):
+    sums = a_table("sums", metadata, schema=other_schema)
+    metadata.create_all(database)
+    insert = sa.insert(a_table("sums", sa.MetaData())).values(id=1)
+    search_path = sa.inspect(database).default_schema_name
+    if route == "search_path":
+        search_path += f",{other_schema}"
+    else:
+        insert = insert.execution_options(schema_translate_map={None: other_schema})
+    engine = new_engine(connect_args={"options": f"-csearch_path={search_path}"})
+    app = service(engine, handler=None)
+
+    @app.read_model("journal", tables=[sums], retry=Retry(attempts=1))
+    def add(_event: Step, session: orm.Session) -> None:
+        session.execute(insert)
+
+    run(app, "a1")
+
+    assert rows(database, f"SELECT id FROM {sums.fullname}") == [(1,)]
+
+
+def test_invalid_read_model_does_not_block_the_load_of_another(app, transactions):
+    alias = a_table("outbox_archive", sa.MetaData(), schema="main")
+    app.read_model("copy", tables=[alias])(add_note)
+    store_live(app, "a1")
+
+    assert a_loader(app, transactions).run()
 
 
 def test_load_keeps_the_deliveries_of_a_namesake_in_another_group(database, app):

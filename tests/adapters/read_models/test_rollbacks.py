@@ -2,8 +2,16 @@
 
 import pytest
 
-from tests.adapters.durable.service import Echo, notes
-from tests.adapters.read_models.journal import a_loader, add_note, run, service, store_live
+from tests.adapters.durable.service import Echo, Step, an_app, notes
+from tests.adapters.read_models.journal import (
+    Base,
+    Note,
+    a_loader,
+    add_note,
+    run,
+    service,
+    store_live,
+)
 from tests.adapters.read_models.test_operating import findings
 
 
@@ -44,11 +52,16 @@ def test_subscriber_that_has_applied_the_past_events_is_not_building(
     assert progress() is None
 
 
-def test_rebuild_warns_of_a_former_subscriber_of_its_events(app, new_engine):
+def test_rebuild_warns_of_a_former_subscriber_of_its_events(new_engine):
     former = service(new_engine(), handler=None)
     former.subscriber("diary")(add_note)
     former.subscriber("unrelated", event_type=Echo)(lambda _: None)
+    former.subscriber("pdf")(add_note)
     run(former, "a1")
+    settings = {"durable.served-elsewhere": "pdf"}
+    app = an_app(new_engine(), settings, metadata=Base.metadata, archive=True)
+    app.read_model("journal", tables=[Note])(add_note)
+    app.subscriber("mail", event_type=Step)(lambda _: None)
     store_live(app)
 
     [warning] = app.read_models.rebuild("journal", dry_run=True).warnings
