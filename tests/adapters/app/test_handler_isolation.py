@@ -74,7 +74,6 @@ def test_any_exception_of_a_coroutine_is_an_ordinary_failure(engine, place):
         asyncio.run(deliver(app, *(Order(id=n).pay(n) for n in range(len(_ERRORS)))))
     finally:
         signal.signal(signal.SIGINT, previous)
-        app.store.close()  # the signal may have cut the shutdown short
 
     query = "SELECT last_error FROM outbox_message WHERE status = 'FAILED' ORDER BY aggregate_id"
     for error, text in zip(_ERRORS, column(engine, query), strict=True):
@@ -112,13 +111,15 @@ def test_signal_during_an_async_handler_still_stops_the_loop(engine, handler, ex
         if signals:
             signal.raise_signal(signals.pop())
 
+    original_pool = engine.pool
     previous = signal.signal(signal.SIGINT, handler)
     try:
         with pytest.raises(expected):
             run_main(deliver(app, Order(id=1).pay(1)))
     finally:
         signal.signal(signal.SIGINT, previous)
-        app.store.close()  # the signal may have cut the shutdown short
+        # The polling thread of deliver() can return a connection after the engine is disposed.
+        original_pool.dispose()
 
 
 @pytest.mark.parametrize("kind", ["sync", "async", "async handler of a sync inbox"])
