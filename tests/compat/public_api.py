@@ -1,6 +1,8 @@
 """Finds the public names of a source tree and compares their signatures with a snapshot.
 
-The snapshot has one block for each object: its import paths, then its members, indented.
+The snapshot has one block for each object: its paths, then its members, indented. A path is an
+import path, or a route such as ``pragmatic_ddd_app:Application->history->erase``, which stands for
+the class of that result, whatever its name and module are.
 """
 
 import importlib
@@ -10,12 +12,16 @@ import re
 from collections import defaultdict
 from inspect import Parameter
 
+from tests.compat.returned_types import constructor_attributes, is_of_the_library, returned_classes
+
 _IMPORT = re.compile(r"from (?P<module>pragmatic_ddd[\w.]*) import (?P<names>\([^)]*\)|.*)")
 _TABLE_ROW = re.compile(r"\|(?P<names>[^|\n]*)\| `(?P<module>pragmatic_ddd[\w.]*)` \|")
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _ABSTRACT = "abstract "
 _CALL = "<call>"
+_STEP = "->"
+_OPERATIONS = "pragmatic_ddd_sqlalchemy.operations"
 
 
 def snapshot(root):
@@ -28,10 +34,74 @@ def snapshot(root):
         for home in (module, getattr(value, "__module__", module)):
             if home.startswith("pragmatic_ddd") and hasattr(importlib.import_module(home), name):
                 paths[name, id(value)].add(f"{home}:{name}")
-    return [
-        "\n    ".join([" ".join(group), *members(pkgutil.resolve_name(group[0]))])
-        for group in sorted(map(sorted, paths.values()))
-    ]
+    groups = sorted(map(sorted, paths.values()))
+    blocks = [_block(group, members(pkgutil.resolve_name(group[0]))) for group in groups]
+    return blocks + sorted(_reachable_blocks(root, [group[-1] for group in groups]))
+
+
+def _reachable_blocks(root, named_paths):
+    """Yield the blocks of constructors' attributes, of the operations, and of every result."""
+    routes = [(path, pkgutil.resolve_name(path)) for path in named_paths]
+    seen = {id(value) for _, value in routes}
+    for path, value in routes:
+        if attributes := _attributes(value):
+            yield _block([path], attributes)
+
+    exported = _exported_operations(root)
+    # The list grows while it is walked, so each class gets its shortest route.
+    for route, value in routes:
+        for step, cls in _results(value):
+            if id(cls) not in seen:
+                seen.add(id(cls))
+                routes.append((route + _STEP + step, cls))
+                # Callers receive these objects and do not construct them.
+                lines = [line for line in members(cls) if not line.startswith(_CALL)]
+                paths = [path for path, each in exported.items() if each is cls]
+                yield _block([*paths, routes[-1][0]], lines + _attributes(cls))
+    for path, value in exported.items():
+        if id(value) not in seen:
+            yield _block([path], [*members(value), *_attributes(value)])
+
+
+def _exported_operations(root):
+    if not (root / "adapters" / _OPERATIONS.replace(".", "/")).is_dir():
+        return {}
+    package = importlib.import_module(_OPERATIONS)
+    return {f"{_OPERATIONS}:{name}": getattr(package, name) for name in package.__all__}
+
+
+def _results(value):
+    """Yield each step of a route that starts at ``value``, with a class that it leads to."""
+    steps = [*_member_names(value), *_attributes(value)] if inspect.isclass(value) else [_CALL]
+    for step in steps:
+        for cls in sorted(_follow(value, step), key=lambda cls: cls.__name__):
+            yield step, cls
+
+
+def _follow(value, step):
+    return returned_classes(value, None if step == _CALL else step)
+
+
+def _block(paths, lines):
+    return "\n    ".join([" ".join(paths), *lines])
+
+
+def broken_promises(block):
+    """Yield each way in which the imported tree breaks a block of a snapshot."""
+    paths, *lines = block.split("\n    ")
+    for path in paths.split():
+        import_path, *steps = path.split(_STEP)
+        try:
+            values = [pkgutil.resolve_name(import_path)]
+        except (ImportError, AttributeError) as error:
+            yield f"{path}: {error}"
+            continue
+        for step in steps:
+            values = [cls for value in values for cls in _follow(value, step)]
+        # A result type can name several classes, and the block describes one of them.
+        candidates = [list(incompatibilities(lines, value)) for value in values]
+        problems = min(candidates, key=len, default=["was removed, or its type is not annotated"])
+        yield from (f"{path}: {problem}" for problem in problems)
 
 
 def read_blocks(file):
@@ -44,14 +114,26 @@ def members(value):
         yield _CALL + _signature_text(value)
     if not inspect.isclass(value):
         return
-    # What the standard library contributes differs between Python versions.
-    own = [base for base in value.__mro__ if base.__module__.startswith(("pragmatic_ddd", "tests"))]
-    names = {name for base in own for name in vars(base) if not name.startswith(("_", "test_"))}
     abstract = set(getattr(value, "__abstractmethods__", ()))
-    for name in sorted(names | abstract | set(getattr(value, "__members__", ()))):
+    for name in _member_names(value):
         member = getattr(value, name, None)
         signature = _signature_text(member) if inspect.isroutine(member) else ""
         yield (_ABSTRACT if name in abstract else "") + name + signature
+
+
+def _member_names(cls):
+    # What the standard library contributes differs between Python versions.
+    own = filter(is_of_the_library, cls.__mro__)
+    names = {name for base in own for name in vars(base) if not name.startswith(("_", "test_"))}
+    names.update(getattr(cls, "__abstractmethods__", ()), getattr(cls, "__members__", ()))
+    return sorted(names)
+
+
+def _attributes(value):
+    """Return the public attributes that an instance has and its class does not."""
+    bases = value.__mro__ if inspect.isclass(value) else ()
+    names = {name for base in bases for name in constructor_attributes(base)}
+    return sorted(names - set(dir(value)))
 
 
 def incompatibilities(lines, value):
@@ -61,7 +143,7 @@ def incompatibilities(lines, value):
         name, has_signature, parameters = line.removeprefix(_ABSTRACT).partition("(")
         if line.startswith(_ABSTRACT):
             new_abstract.discard(name)
-        if name != _CALL and name not in dir(value):
+        if name != _CALL and name not in dir(value) and name not in _attributes(value):
             yield f"{name} was removed"
         elif has_signature:
             member = value if name == _CALL else getattr(value, name)

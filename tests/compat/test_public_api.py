@@ -1,30 +1,32 @@
 """Every released name can still be imported and called with the released arguments."""
 
 import abc
-import pkgutil
 
 import pytest
 
-from tests.compat.public_api import incompatibilities, members, read_blocks
+from pragmatic_ddd.application.diagnosis import Finding
+from pragmatic_ddd_sqlalchemy import operations
+from tests.compat.public_api import broken_promises, incompatibilities, members, read_blocks
 from tests.compat.sample import RELEASED, RELEASES
+
+# Release 0.2.0 renamed this parameter before results were public. Its snapshot has the new name.
+_CHANGED_BY_A_LATER_RELEASE = {
+    "0.1.0": [
+        (
+            "pragmatic_ddd_redis:RedisConfig->confirmation: "
+            "shortfall(self, answer) became shortfall(self, reply)"
+        )
+    ]
+}
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_released_names_and_signatures_still_work(release):
     blocks = read_blocks(RELEASED / release / "public_api.txt")
-    problems = []
-    for block in blocks:
-        paths, *lines = block.split("\n    ")
-        for path in paths.split():
-            try:
-                value = pkgutil.resolve_name(path)
-            except (ImportError, AttributeError) as error:
-                problems.append(f"{path}: {error}")
-            else:
-                problems += [f"{path}: {each}" for each in incompatibilities(lines, value)]
+    problems = [problem for block in blocks for problem in broken_promises(block)]
 
     assert len(blocks) > {"0.1.0": 300, "0.2.0": 150, "0.3.0": 70, "0.4.0": 25}[release]
-    assert problems == []
+    assert problems == _CHANGED_BY_A_LATER_RELEASE.get(release, [])
 
 
 @pytest.mark.parametrize(
@@ -55,4 +57,31 @@ def test_removed_members_and_new_abstract_methods_are_reported():
     assert list(incompatibilities(["abstract old(self)"], Port)) == [
         "old was removed",
         "added is a new abstract method",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("owner", "member"),
+    [
+        (operations.DeliveryOperations, "skip"),
+        (operations.HistoryOperations, "erase"),
+        (operations.TimelineDelivery, "status"),
+        (Finding, "fix"),
+    ],
+)
+def test_removing_a_member_of_a_result_is_reported(monkeypatch, owner, member):
+    files = [RELEASED / release / "public_api.txt" for release in RELEASES]
+    routed = [block for file in files for block in read_blocks(file) if "Application->" in block]
+
+    monkeypatch.delattr(owner, member)
+
+    problems = [problem for block in routed for problem in broken_promises(block)]
+    assert any(problem.endswith(f": {member} was removed") for problem in problems)
+
+
+def test_a_removed_attribute_of_an_instance_is_reported():
+    block = "pragmatic_ddd_app:Application\n    history\n    no_such_attribute"
+
+    assert list(broken_promises(block)) == [
+        "pragmatic_ddd_app:Application: no_such_attribute was removed"
     ]
