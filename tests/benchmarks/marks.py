@@ -70,8 +70,19 @@ MARKS: Mapping[str, Mark] = {
     "whole_path.postgresql.round_trips": _at_most(16, 13.5),
     "whole_path.postgresql.cpu_vs_procrastinate": _at_most(1, 0.85),
     "whole_path.postgresql.latency_vs_procrastinate": _at_most(1.1, 0.95),
-    "whole_path.postgresql.drain_vs_procrastinate": _at_least(1.4, 1.5),
-    "whole_path.postgresql.idle_statements_per_second": _at_most(15, 10),
+    "whole_path.postgresql.rate_at_100": _at_least(98, 100),
+    "whole_path.postgresql.cpu_at_100_vs_procrastinate": _at_most(1, 0.9),
+    "whole_path.postgresql.latency_at_100_vs_procrastinate": _at_most(1.3, 1.1),
+    "whole_path.postgresql.drain_vs_procrastinate": _at_least(1.8, 2.2),
+    "whole_path.postgresql.idle_statements_per_second": _at_most(6.1, 6),
+    "whole_path.jobs.cpu_vs_procrastinate": _at_most(1, 0.85),
+    "whole_path.mariadb.round_trips": _at_most(20, 17.5),
+    "whole_path.mariadb.rate_at_100": _at_least(98, 100),
+    "whole_path.mariadb.idle_statements_per_second": _at_most(12.3, 12),
+    "whole_path.mysql.round_trips": _at_most(20, 17.5),
+    "whole_path.mysql.idle_statements_per_second": _at_most(12.3, 12),
+    "whole_path.worker.latency_ms": _at_most(100, 80),
+    "whole_path.worker_mariadb.latency_ms": _at_most(100, 80),
 }
 
 

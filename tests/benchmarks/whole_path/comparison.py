@@ -4,27 +4,45 @@ import argparse
 import functools
 import statistics
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+
+import attrs
 
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Measured, rotating_rounds
-from tests.benchmarks.whole_path.job_queues import PgQueuer, Procrastinate
+from tests.benchmarks.whole_path.job_queues import PgQueuer, Procrastinate, UnorderedProcrastinate
 from tests.benchmarks.whole_path.passes import Variant, run_pass
 from tests.benchmarks.whole_path.phases import Load, Readings
-from tests.benchmarks.whole_path.services import AsyncDurable, Durable, Floor
+from tests.benchmarks.whole_path.server import database_server
+from tests.benchmarks.whole_path.services import AsyncDurable, Durable, DurableJobs, Floor
 
 _OURS = "pragmatic_ddd"
 _MAIN = "postgresql"
+_JOBS = "jobs"
 _PEERS = {"procrastinate": Procrastinate, "pgqueuer": PgQueuer}
 _VARIANTS = {
     _MAIN: Variant(contenders={_OURS: Durable, **_PEERS, "floor": Floor}),
+    _JOBS: Variant(contenders={_OURS: DurableJobs, "procrastinate": UnorderedProcrastinate}),
     "asyncpg": Variant(contenders={_OURS: AsyncDurable}),
     "rocketmq": Variant(contenders={_OURS: Durable}, has_rocketmq=True),
     "mariadb": Variant(contenders={_OURS: Durable}, database="mariadb"),
+    "mysql": Variant(contenders={_OURS: Durable}, database="mysql"),
+    "worker": Variant(contenders={_OURS: Durable, **_PEERS}, has_separate_worker=True),
+    "worker_mariadb": Variant(
+        contenders={_OURS: Durable}, database="mariadb", has_separate_worker=True
+    ),
     "delay_1ms": Variant(contenders={_OURS: Durable, **_PEERS}, delay_seconds=0.001),
 }
-_COMPARED_WITH_MAIN = ("asyncpg", "rocketmq")  # the peers would run exactly as they do there
-_RATIOS = {"cpu": "trickle.cpu_ms", "latency": "trickle.p50_ms", "drain": "drain.per_second"}
+_WITH_SEVERAL_ROUNDS = (_MAIN, _JOBS)  # their ratios have targets
+# A peer that such a variant lacks would run exactly as it does in the main variant.
+_COMPARED_WITH_MAIN = (_JOBS, "asyncpg", "rocketmq")
+_RATIOS = {
+    "cpu": "trickle.cpu_ms",
+    "latency": "trickle.p50_ms",
+    "cpu_at_100": "steady.cpu_ms",
+    "latency_at_100": "steady.p50_ms",
+    "drain": "drain.per_second",
+}
 _COUNTS = ("trickle.round_trips", "trickle.statements", "drain.round_trips")
 _REPORTED = (
     *_COUNTS,
@@ -34,6 +52,7 @@ _REPORTED = (
 )
 
 _Rounds = Mapping[str, list[Readings]]  # by contender
+_RunPass = Callable[..., Readings]  # ``run_pass`` for one variant and its server
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -45,7 +64,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--rounds",
         type=int,
         choices=range(1, 10),
-        help=f"of every variant (default: 3 of {_MAIN}, or 2 with --quick, and 1 of the others)",
+        help=f"of every variant (default: 3 of {_MAIN} and {_JOBS}, or 2 with --quick, and 1 of "
+        "the others)",
     )
 
 
@@ -60,12 +80,17 @@ def run(
             continue
         print(f"measuring {name}: {', '.join(selected)}", file=sys.stderr)
         main_rounds = 2 if quick else 3
-        default_rounds = main_rounds if name == _MAIN else 1
-        measured[name] = _measure(variant, selected, rounds or default_rounds, quick=quick)
-        if _OURS in selected:
-            findings.add(_compare(name, measured))
-            if not variant.delay_seconds:
-                statements = _idle_statements(variant, quick=quick)
+        default_rounds = main_rounds if name in _WITH_SEVERAL_ROUNDS else 1
+        with database_server(variant.database) as server_url:
+            run_one = functools.partial(run_pass, variant, server_url)
+            measured[name] = _measure(
+                variant, run_one, selected, rounds or default_rounds, quick=quick
+            )
+            if _OURS in selected:
+                findings.add(_compare(name, measured))
+            # An idle process does the same with jobs, and over a slow network.
+            if _OURS in selected and name != _JOBS and not variant.delay_seconds:
+                statements = _idle_statements(variant, run_one, quick=quick)
                 findings.figure(f"whole_path.{name}.idle_statements_per_second", statements)
         for contender, results in measured[name].items():
             for figure in _REPORTED:
@@ -75,31 +100,42 @@ def run(
     return findings
 
 
-def _measure(variant: Variant, contenders: list[str], rounds: int, *, quick: bool) -> _Rounds:
+def _measure(
+    variant: Variant, run_one: _RunPass, contenders: list[str], rounds: int, *, quick: bool
+) -> _Rounds:
     if variant.delay_seconds:  # one writer cannot commit 100 times a second over this network
         load = Load(backlog=40, trickle=15) if quick else Load(backlog=200, trickle=50)
     elif quick:
         load = Load(backlog=100, trickle=20, steady=50)
     else:
         load = Load(backlog=500, trickle=70, steady=200)
+    # Evenly spaced events could fall into step with the polls of a separate worker.
+    load = attrs.evolve(load, has_random_arrivals=variant.has_separate_worker)
     timed_passes = {
-        contender: functools.partial(run_pass, variant, contender, load, counted=False)
+        contender: functools.partial(run_one, contender, load, counted=False)
         for contender in contenders
     }
     results = rotating_rounds(timed_passes, rounds=rounds)
     if not variant.delay_seconds:
         # Counts are stable, so one short pass through the proxy serves all rounds.
-        load = Load(backlog=40, trickle=20) if quick else Load(backlog=100, trickle=40)
+        backlog, trickle = (40, 20) if quick else (100, 40)
+        load = attrs.evolve(load, backlog=backlog, trickle=trickle, steady=0)
         for contender in contenders:
-            counts = run_pass(variant, contender, load, counted=True)
+            counts = run_one(contender, load, counted=True)
             for readings in results[contender]:
                 readings.update({figure: counts[figure] for figure in _COUNTS})
     return results
 
 
-def _idle_statements(variant: Variant, *, quick: bool) -> float:
-    load = Load(backlog=2, subscribers=30, idle_seconds=3 if quick else 10)
-    return run_pass(variant, _OURS, load, counted=True)["idle.statements"]
+def _idle_statements(variant: Variant, run_one: _RunPass, *, quick: bool) -> float:
+    load = Load(
+        backlog=2,
+        subscribers=30,
+        # A separate worker polls more often for five seconds after an event.
+        quiet_seconds=5 if variant.has_separate_worker else 1.5,
+        idle_seconds=3 if quick else 10,
+    )
+    return run_one(_OURS, load, counted=True)["idle.statements"]
 
 
 def _compare(variant: str, measured: Mapping[str, _Rounds]) -> Findings:
@@ -108,8 +144,10 @@ def _compare(variant: str, measured: Mapping[str, _Rounds]) -> Findings:
     rounds = measured[variant]
     ours = rounds[_OURS]
     findings.figure(f"{prefix}.round_trips", _median(ours, "trickle.round_trips"))
+    findings.figure(f"{prefix}.latency_ms", _median(ours, "trickle.p50_ms"))
+    ratios = {label: figure for label, figure in _RATIOS.items() if figure in ours[0]}
     for peer in _PEERS:
-        for label, figure in _RATIOS.items():
+        for label, figure in ratios.items():
             key = f"{prefix}.{label}_vs_{peer}"
             if peer in rounds:
                 values = {name: [readings[figure] for readings in rounds[name]] for name in rounds}

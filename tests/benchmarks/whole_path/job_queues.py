@@ -43,7 +43,7 @@ class Procrastinate(Service):
     def change_order(self, session: orm.Session, number: int) -> None:
         super().change_order(session, number)
         connection = session.connection().connection.driver_connection
-        lock = str(self.order_id(number))
+        lock = str(self.order_id(number)) if self.is_ordered else None
         job = self._writer.configure_task("handle", lock=lock, connection=connection)
         job.defer(body=_body(number))
 
@@ -54,6 +54,12 @@ class Procrastinate(Service):
         await self._worker.open_async()
         work = self._worker.run_worker_async(install_signal_handlers=False)
         self._task = asyncio.create_task(work)
+
+
+class UnorderedProcrastinate(Procrastinate):
+    """Without the lock, because a job without a key keeps no order either."""
+
+    is_ordered = False
 
 
 class PgQueuer(Service):
@@ -72,21 +78,26 @@ class PgQueuer(Service):
         self.on_loop(self._install())
 
     def start(self) -> None:
-        work = self._worker.run(max_concurrent_tasks=POOL_SIZE)
-        self._task = asyncio.run_coroutine_threadsafe(work, self.loop)
+        self.on_loop(self._start())
 
     def commit(self, number: int) -> None:
         self.on_loop(self._commit(number))
 
     async def _install(self) -> None:
-        driver = pgqueuer.AsyncpgDriver(await asyncpg.connect(_dsn(self.setup.url)))
-        await pgqueuer.Queries(driver).install()
-        self._worker = pgqueuer.PgQueuer(driver)
+        connection = await asyncpg.connect(_dsn(self.setup.url))
+        await pgqueuer.Queries(pgqueuer.AsyncpgDriver(connection)).install()
+        await connection.close()
 
-        @self._worker.entrypoint("handle")
+    async def _start(self) -> None:
+        connection = await asyncpg.connect(_dsn(self.setup.url))
+        worker = pgqueuer.PgQueuer(pgqueuer.AsyncpgDriver(connection))
+
+        @worker.entrypoint("handle")
         async def handle(job: pgqueuer.Job) -> None:
             async with self.sessions() as session, session.begin():
                 await session.run_sync(_apply_once, json.loads(job.payload))
+
+        self._task = asyncio.create_task(worker.run(max_concurrent_tasks=POOL_SIZE))
 
     async def _commit(self, number: int) -> None:
         async with self.sessions() as session, session.begin():

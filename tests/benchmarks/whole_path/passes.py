@@ -1,8 +1,9 @@
-"""One pass: a service in a new process, on a new database.
+"""One pass: a service in one or two new processes, on a new database.
 
 The proxy and the server's counters stay in the calling process, so they cost the service no CPU.
 """
 
+import functools
 import gc
 import multiprocessing
 import os
@@ -18,10 +19,13 @@ from tests.benchmarks.databases import BenchError
 from tests.benchmarks.topics import bench_topic
 from tests.benchmarks.whole_path.phases import Load, Phases, Readings
 from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser, PostgresqlParser
-from tests.benchmarks.whole_path.server import temporary_database
+from tests.benchmarks.whole_path.server import cpu_seconds_of, temporary_database
 from tests.benchmarks.whole_path.services import Service, Setup
+from tests.benchmarks.whole_path.worker import LocalWorker, SeparateWorker, serve_worker
 
-_PARSERS = {"postgresql": PostgresqlParser, "mariadb": MysqlParser}
+_PARSERS = {"postgresql": PostgresqlParser, "mariadb": MysqlParser, "mysql": MysqlParser}
+_WEB_ROLES = "write"
+_WORKER_ROLES = "relay,consume"  # those of "pragmatic-ddd run"
 _READ_COUNTERS = "read counters"
 # This saves seconds of imports in every pass.
 _PRELOADED = [f"{__package__}.comparison", "tests.benchmarks.durable_peers", "faststream_outbox"]
@@ -29,18 +33,21 @@ _PRELOADED = [f"{__package__}.comparison", "tests.benchmarks.durable_peers", "fa
 
 @attrs.frozen(kw_only=True)
 class Variant:
-    """The servers and the network, and the contenders that run on them."""
+    """The servers, the network and the deployment, and the contenders that run on them."""
 
     contenders: Mapping[str, type[Service]]
     database: str = "postgresql"
     has_rocketmq: bool = False
+    has_separate_worker: bool = False
     delay_seconds: float = 0.0
 
 
-def run_pass(variant: Variant, contender: str, load: Load, *, counted: bool) -> Readings:
+def run_pass(
+    variant: Variant, server_url: str, contender: str, load: Load, *, counted: bool
+) -> Readings:
     """Return the figures. It uses the proxy only if ``counted``, or for the variant's delay."""
     with ExitStack() as stack:
-        database = stack.enter_context(temporary_database(variant.database))
+        database = stack.enter_context(temporary_database(server_url))
         url = database.url
         proxy = None
         if counted or variant.delay_seconds:
@@ -51,7 +58,7 @@ def run_pass(variant: Variant, contender: str, load: Load, *, counted: bool) -> 
             )
             stack.enter_context(proxy)
             url = url.set(host="127.0.0.1", port=proxy.port)
-        if variant.database == "mariadb":
+        if variant.database != "postgresql":
             url = url.update_query_dict({"ssl_disabled": "true"})
 
         def read_counters() -> Readings:
@@ -64,7 +71,13 @@ def run_pass(variant: Variant, contender: str, load: Load, *, counted: bool) -> 
             subscribers=load.subscribers,
             arguments=_rocketmq_arguments(stack) if variant.has_rocketmq else {},
         )
-        return _run_process(variant.contenders[contender], setup, load, read_counters)
+        return _run_processes(
+            variant.contenders[contender],
+            setup,
+            load,
+            read_counters,
+            has_separate_worker=variant.has_separate_worker,
+        )
 
 
 def _rocketmq_arguments(stack: ExitStack) -> dict[str, object]:
@@ -77,37 +90,83 @@ def _rocketmq_arguments(stack: ExitStack) -> dict[str, object]:
     }
 
 
-def _run_process(
-    service: type[Service], setup: Setup, load: Load, read_counters: Callable[[], Readings]
+def _run_processes(
+    service: type[Service],
+    setup: Setup,
+    load: Load,
+    read_counters: Callable[[], Readings],
+    *,
+    has_separate_worker: bool,
 ) -> Readings:
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(_PRELOADED)
-    pipe, child_pipe = context.Pipe()
-    process = context.Process(target=_serve, args=(service, setup, load, child_pipe))
-    process.start()
-    child_pipe.close()
-    try:
+    with ExitStack() as stack:
+
+        def start(target: Callable[..., None], setup: Setup, *pipes: Connection) -> int:
+            process = context.Process(target=target, args=(service, setup, *pipes))
+            process.start()
+            stack.callback(process.join)
+            stack.callback(process.kill)
+            for child_pipe in pipes:
+                child_pipe.close()  # so that the end of one process is noticed by the other
+            return process.pid
+
+        worker_pid = None
+        worker_pipes: tuple[Connection, ...] = ()
+        if has_separate_worker:
+            command_reader, command_writer = context.Pipe(duplex=False)
+            report_reader, report_writer = context.Pipe(duplex=False)
+            worker_setup = _with_roles(setup, _WORKER_ROLES)
+            worker_pid = start(_run_worker, worker_setup, command_reader, report_writer)
+            worker_pipes = (command_writer, report_reader)
+            setup = _with_roles(setup, _WEB_ROLES)
+        pipe, child_pipe = context.Pipe()
+        stack.enter_context(pipe)
+        start(functools.partial(_run_phases, load), setup, child_pipe, *worker_pipes)
         while (message := pipe.recv()) == _READ_COUNTERS:
-            pipe.send(read_counters())
-    finally:
-        process.kill()
-        process.join()
-        pipe.close()
+            worker_cpu_seconds = cpu_seconds_of(worker_pid) if worker_pid else 0
+            pipe.send(read_counters() | {"worker_cpu_ms": 1000 * worker_cpu_seconds})
     if isinstance(message, BenchError):
         raise message
     return message
 
 
-def _serve(service: type[Service], setup: Setup, load: Load, pipe: Connection) -> None:
+def _with_roles(setup: Setup, roles: str) -> Setup:
+    return attrs.evolve(setup, arguments={**setup.arguments, "roles": roles})
+
+
+def _run_phases(
+    load: Load,
+    service_class: type[Service],
+    setup: Setup,
+    pipe: Connection,
+    *worker_pipes: Connection,
+) -> None:
     def read_counters() -> Readings:
         pipe.send(_READ_COUNTERS)
         return pipe.recv()
 
-    os.environ.update(PGSSLMODE="disable", PGGSSENCMODE="disable")  # the proxy reads the requests
-    gc.freeze()  # no contender pays for collecting the modules of the others
+    _prepare_process()
     try:
-        pipe.send(Phases(service(setup), read_counters).run(load))
+        service = service_class(setup)
+        worker = SeparateWorker(*worker_pipes) if worker_pipes else LocalWorker(service)
+        pipe.send(Phases(service, worker, load, read_counters).run())
     except Exception:  # noqa: BLE001  # the parent raises it
-        pipe.send(BenchError(f"{service.__name__} failed:\n{traceback.format_exc()}"))
+        pipe.send(BenchError(f"{service_class.__name__} failed:\n{traceback.format_exc()}"))
     finally:
         os._exit(0)  # the worker's threads are still running
+
+
+def _run_worker(service_class: type[Service], setup: Setup, *pipes: Connection) -> None:
+    _prepare_process()
+    try:
+        serve_worker(service_class(setup), *pipes)
+    except Exception:  # noqa: BLE001  # the pass fails when it notices the end of this process
+        traceback.print_exc()
+    finally:
+        os._exit(0)
+
+
+def _prepare_process() -> None:
+    os.environ.update(PGSSLMODE="disable", PGGSSENCMODE="disable")  # the proxy reads the requests
+    gc.freeze()  # no contender pays for collecting the modules of the others

@@ -1,5 +1,6 @@
 """The load on one service, and the check of its effects."""
 
+import random
 import statistics
 import time
 from collections.abc import Callable, Iterator
@@ -12,13 +13,13 @@ from tests.benchmarks.databases import BenchError
 from tests.benchmarks.measurement import percentile
 from tests.benchmarks.verification import Step, check_delivered
 from tests.benchmarks.whole_path.services import Effect, Service
+from tests.benchmarks.whole_path.worker import LocalWorker, SeparateWorker
 
 Readings = dict[str, float]
 
 _TIMEOUT_SECONDS = 120
 _WARM_UP_EVENTS = 15
 _BOOKKEEPING_SECONDS = 0.3  # a library releases or finishes its job after the handler's commit
-_SECONDS_UNTIL_IDLE = 1.5
 
 
 @attrs.frozen(kw_only=True)
@@ -29,29 +30,44 @@ class Load:
         backlog: The events that are committed before the worker starts.
         trickle: The events that are then committed at 10 a second.
         steady: The events that are then offered at 100 a second.
-        idle_seconds: How long the service is then observed without events.
+        quiet_seconds: How long the service then has to become idle.
+        idle_seconds: How long it is then observed without events.
         subscribers: The handlers of each event.
+        has_random_arrivals: Whether the events come at random times, instead of evenly spaced.
     """
 
     backlog: int
     trickle: int = 0
     steady: int = 0
+    quiet_seconds: float = 0
     idle_seconds: float = 0
     subscribers: int = 1
+    has_random_arrivals: bool = False
 
 
 class Phases:
-    """Runs in the service's process. ``read_counters`` returns totals from outside of it."""
+    """Runs in the process that commits. ``read_counters`` returns totals from outside of it."""
 
-    def __init__(self, service: Service, read_counters: Callable[[], Readings]) -> None:
+    def __init__(
+        self,
+        service: Service,
+        worker: LocalWorker | SeparateWorker,
+        load: Load,
+        read_counters: Callable[[], Readings],
+    ) -> None:
         self._service = service
+        self._worker = worker
+        self._load = load
         self._read_counters = read_counters
         self._begun_at: list[float] = []  # by event number
         self._results: Readings = {}
 
-    def run(self, load: Load) -> Readings:
+    def run(self) -> Readings:
         """Return figures named ``phase.figure``. Costs are per event, or per idle second."""
+        load = self._load
         self._service.install()
+        if isinstance(self._worker, SeparateWorker):
+            self._service.start_web_process()
         self._drain(load.backlog)
         if load.trickle:
             self._commit_at_rate(_WARM_UP_EVENTS, 25)
@@ -59,7 +75,7 @@ class Phases:
         if load.steady:
             self._live("steady", load.steady, 100)
         if load.idle_seconds:
-            time.sleep(_SECONDS_UNTIL_IDLE)
+            time.sleep(load.quiet_seconds)
             with self._costs("idle", load.idle_seconds):
                 time.sleep(load.idle_seconds)
         self._verify()
@@ -69,9 +85,9 @@ class Phases:
         with self._costs("write", count):
             for _ in range(count):
                 self._commit()
-        self._service.start()
+        self._worker.start()
         started = time.perf_counter()
-        remaining = count - len(self._service.handled) / self._service.setup.subscribers
+        remaining = count - len(self._worker.handled()) / self._service.setup.subscribers
         with self._costs("drain", count):
             self._wait_for_handlers()
         self._results["drain.per_second"] = remaining / self._seconds_to_last_effect(started)
@@ -82,7 +98,7 @@ class Phases:
             self._commit_at_rate(count, rate)
         latencies = [
             1000 * (committed_at - self._begun_at[number])
-            for number, committed_at in self._service.handled
+            for number, committed_at in self._worker.handled()
             if number >= first
         ]
         seconds = self._seconds_to_last_effect(self._begun_at[first])
@@ -92,10 +108,17 @@ class Phases:
 
     def _commit_at_rate(self, count: int, rate: float) -> None:
         started = time.perf_counter()
-        for index in range(count):
-            time.sleep(max(0, started + index / rate - time.perf_counter()))
+        for arrival in self._arrivals(count, rate):
+            time.sleep(max(0, started + arrival - time.perf_counter()))
             self._commit()
         self._wait_for_handlers()
+
+    def _arrivals(self, count: int, rate: float) -> list[float]:
+        """Return the seconds after which each event is due. All contenders get the same."""
+        if not self._load.has_random_arrivals:
+            return [index / rate for index in range(count)]
+        chance = random.Random(count)
+        return sorted(chance.uniform(0, count / rate) for _ in range(count))
 
     def _commit(self) -> None:
         self._begun_at.append(time.perf_counter())
@@ -104,14 +127,14 @@ class Phases:
     def _wait_for_handlers(self) -> None:
         expected = len(self._begun_at) * self._service.setup.subscribers
         deadline = time.monotonic() + _TIMEOUT_SECONDS
-        while len(self._service.handled) < expected:
+        while (handled := len(self._worker.handled())) < expected:
             if time.monotonic() > deadline:
-                raise BenchError(f"expected {expected} effects, got {len(self._service.handled)}")
+                raise BenchError(f"expected {expected} effects, got {handled}")
             time.sleep(0.02)
         time.sleep(_BOOKKEEPING_SECONDS)
 
     def _seconds_to_last_effect(self, started: float) -> float:
-        return self._service.handled[-1].committed_at - started
+        return self._worker.handled()[-1].committed_at - started
 
     @contextmanager
     def _costs(self, phase: str, divisor: float) -> Iterator[None]:
@@ -122,7 +145,8 @@ class Phases:
 
     def _totals(self) -> Readings:
         totals = self._read_counters()
-        totals["cpu_ms"] = 1000 * time.process_time() + totals["server_cpu_ms"]
+        own_cpu_ms = 1000 * time.process_time()
+        totals["cpu_ms"] = own_cpu_ms + totals["worker_cpu_ms"] + totals["server_cpu_ms"]
         return totals
 
     def _verify(self) -> None:

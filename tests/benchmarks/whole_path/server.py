@@ -1,6 +1,7 @@
 """A temporary database, and the CPU time that the server spends on it."""
 
 import secrets
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -10,6 +11,7 @@ import sqlalchemy as sa
 
 from tests import servers
 from tests.benchmarks.databases import BenchError
+from tests.services.disposable import disposable
 
 _SESSIONS = """
 SELECT pid FROM pg_stat_activity WHERE datname = :name AND backend_type = 'client backend'
@@ -26,15 +28,14 @@ class Database:
         self._cpu_seconds: dict[int, float] = {}
 
     def cpu_seconds(self) -> float:
-        """Return the total of its PostgreSQL sessions, or of the whole MariaDB server.
+        """Return the total of its PostgreSQL sessions, or of the whole MariaDB or MySQL server.
 
         A session that has ended counts with its last reading.
         """
         for pid in self._process_ids():
             with suppress(OSError):
                 if Path(f"/proc/{pid}/comm").read_text().startswith(_SERVER_PROGRAMS):
-                    # This is clock_getcpuclockid(3). /proc only counts in steps of 10 ms.
-                    self._cpu_seconds[pid] = time.clock_gettime((~pid << 3) | 2)
+                    self._cpu_seconds[pid] = cpu_seconds_of(pid)
         if not self._cpu_seconds:
             raise BenchError("expected a database server on this Linux host, to read its CPU time")
         return sum(self._cpu_seconds.values())
@@ -46,10 +47,30 @@ class Database:
         return [int(Path(pid_file).read_text())]
 
 
+def cpu_seconds_of(pid: int) -> float:
+    """Return the CPU time of all threads of a process."""
+    # This is clock_getcpuclockid(3). /proc only counts in steps of 10 ms.
+    return time.clock_gettime((~pid << 3) | 2)
+
+
 @contextmanager
-def temporary_database(kind: str) -> Iterator[Database]:
-    is_postgresql = kind == "postgresql"
-    url = servers.postgresql_url() if is_postgresql else servers.mariadb_url()
+def database_server(kind: str) -> Iterator[str]:
+    """Yield the URL of the shared PostgreSQL or MariaDB server, or of a disposable MySQL server."""
+    if kind != "mysql":
+        yield servers.postgresql_url() if kind == "postgresql" else servers.mariadb_url()
+        return
+    with (
+        tempfile.TemporaryDirectory(prefix="mysql-") as folder,
+        disposable("mysql", Path(folder)) as mysql,
+    ):
+        with sa.create_engine(mysql.url, poolclass=sa.NullPool).connect() as admin:
+            # These are MySQL's defaults. The test server does not sync its commits.
+            admin.exec_driver_sql("SET GLOBAL innodb_flush_log_at_trx_commit = 1, sync_binlog = 1")
+        yield mysql.url
+
+
+@contextmanager
+def temporary_database(url: str) -> Iterator[Database]:
     name = f"bench_{secrets.token_hex(5)}"
     engine = sa.create_engine(url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
     with engine.connect() as admin:
@@ -57,5 +78,5 @@ def temporary_database(kind: str) -> Iterator[Database]:
         try:
             yield Database(admin, name)
         finally:
-            force = "WITH (FORCE)" if is_postgresql else ""
+            force = "WITH (FORCE)" if engine.dialect.name == "postgresql" else ""
             admin.exec_driver_sql(f"DROP DATABASE {name} {force}")

@@ -1,14 +1,14 @@
 """The measured service, without a library and with this one.
 
-Its business transaction loads and updates a versioned row and enqueues one event. Its handler adds
-one ORM row. A service has a process to itself, and ends with it.
+Its business transaction loads and updates a versioned row and enqueues one event or job. Its
+handler adds one ORM row. A service has a process to itself, and ends with it.
 """
 
 import asyncio
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from typing import NamedTuple
 
 import attrs
@@ -17,7 +17,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
-from pragmatic_ddd_app import Application
+from pragmatic_ddd_app import Application, Job, enqueue
 from pragmatic_ddd_sqlalchemy import Versioned
 
 NOTE = "x" * 200
@@ -62,6 +62,11 @@ class Order(Base, Versioned, AggregateRoot, name="whole_path.order"):
         self.collect_event(Changed(aggregate_id=self.id, number=number, note=NOTE))
 
 
+class AddEffect(Job, name="whole_path.add-effect"):
+    number: int
+    note: str
+
+
 class Handled(NamedTuple):
     number: int
     committed_at: float
@@ -84,10 +89,10 @@ class Service(ABC):
     is_ordered = True
     order_class: type[Order | PlainOrder] = PlainOrder
     new_loop = staticmethod(asyncio.new_event_loop)
+    on_handled: Callable[[Handled], None]  # set by its worker
 
     def __init__(self, setup: Setup) -> None:
         self.setup = setup
-        self.handled: list[Handled] = []
         self.loop = self.new_loop()
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
         if self.is_async:
@@ -116,6 +121,9 @@ class Service(ABC):
     def start(self) -> None:
         """Start the worker."""
 
+    def start_web_process(self) -> None:  # noqa: B027  # most contenders need nothing
+        """Start what a process needs whose worker runs elsewhere."""
+
     def commit(self, number: int) -> None:
         """Run the business transaction."""
         with self.sessions() as session, session.begin():
@@ -132,7 +140,7 @@ class Service(ABC):
 
     def _record_commit(self, session: orm.Session) -> None:
         if "number" in session.info and not session.in_nested_transaction():
-            self.handled.append(Handled(session.info.pop("number"), time.perf_counter()))
+            self.on_handled(Handled(session.info.pop("number"), time.perf_counter()))
 
 
 def add_effect(session: orm.Session | AsyncSession, number: int, subscriber: int = 0) -> None:
@@ -187,6 +195,9 @@ class Durable(Service):
     def start(self) -> None:
         self.app.start()
 
+    def start_web_process(self) -> None:
+        self.start()  # its roles are among the arguments
+
     def stop(self) -> None:
         self.app.shutdown()
 
@@ -194,6 +205,22 @@ class Durable(Service):
         @self.app.subscriber(f"bench-{subscriber}")
         def handle(event: Changed, session: orm.Session) -> None:
             add_effect(session, event.number, subscriber)
+
+
+class DurableJobs(Durable):
+    """The same with a job that has no key, and therefore no order."""
+
+    is_ordered = False
+    order_class = PlainOrder
+
+    def change_order(self, session: orm.Session, number: int) -> None:
+        super().change_order(session, number)
+        enqueue(session, AddEffect(number=number, note=NOTE))
+
+    def _subscribe(self, subscriber: int) -> None:
+        @self.app.subscriber(f"bench-{subscriber}")
+        def handle(job: AddEffect, session: orm.Session) -> None:
+            add_effect(session, job.number, subscriber)
 
 
 class AsyncDurable(Durable):
