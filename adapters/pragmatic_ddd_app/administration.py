@@ -11,17 +11,17 @@ from pragmatic_ddd.application.capabilities import (
 )
 from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
-from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
-from pragmatic_ddd_app.messaging import ConsumerConfig
-from pragmatic_ddd_app.subscribers import subscribed_names
-from pragmatic_ddd_app.subscriptions import Subscriptions
-from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_app.declarations.subscription import subscribed_names
+from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_app.wiring.cdc import broker_problem, database_problem, is_in_use
+from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
+from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
-from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.resend_review import KnownConsumers, KnownInbox
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 
 @attrs.frozen

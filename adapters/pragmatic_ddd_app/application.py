@@ -51,21 +51,15 @@ from pragmatic_ddd.ports import (
     OutboxMode,
 )
 from pragmatic_ddd_app.administration import Administration
-from pragmatic_ddd_app.arguments import ALL_ROLES, tracing_for
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
-from pragmatic_ddd_app.broadcast import ApplicationMessenger
-from pragmatic_ddd_app.cdc import connector_for
-from pragmatic_ddd_app.checks import ApplicationChecks
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
-from pragmatic_ddd_app.durable.comparison import Mismatch, StoredWorkComparison
-from pragmatic_ddd_app.durable.recurring import EventSource, Missed
-from pragmatic_ddd_app.durable.sagas import declarations_of
-from pragmatic_ddd_app.durable.selection import Names, Selection
-from pragmatic_ddd_app.durable.waiting import awaited_events
-from pragmatic_ddd_app.health import HealthResponse, health_server, respond
-from pragmatic_ddd_app.lifecycle import Lifecycle, run_until_signal
-from pragmatic_ddd_app.messaging import Messaging
+from pragmatic_ddd_app.declarations.recurring import EventSource, Missed
+from pragmatic_ddd_app.declarations.sagas import declarations_of
+from pragmatic_ddd_app.doctor.checks import ApplicationChecks
+from pragmatic_ddd_app.doctor.comparison import Mismatch, StoredWorkComparison
 from pragmatic_ddd_app.middleware import Middleware
+from pragmatic_ddd_app.registry.selection import Names, Selection
+from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.router import (
     Declaration,
     DeclaresSubscribers,
@@ -74,9 +68,19 @@ from pragmatic_ddd_app.router import (
     subscriptions_of,
     watch,
 )
-from pragmatic_ddd_app.sessions import SessionFactory, SessionOrUnitOfWork, committed_messages
-from pragmatic_ddd_app.subscriptions import Subscriptions
-from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_app.runtime.broadcast import ApplicationMessenger
+from pragmatic_ddd_app.runtime.health import HealthResponse, health_server, respond
+from pragmatic_ddd_app.runtime.lifecycle import Lifecycle, run_until_signal
+from pragmatic_ddd_app.runtime.waiting import awaited_events
+from pragmatic_ddd_app.wiring.arguments import ALL_ROLES, tracing_for
+from pragmatic_ddd_app.wiring.cdc import connector_for
+from pragmatic_ddd_app.wiring.messaging import Messaging
+from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_app.wiring.sessions import (
+    SessionFactory,
+    SessionOrUnitOfWork,
+    committed_messages,
+)
 from pragmatic_ddd_relay import RelayApplication
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.connections.event_loops import run_main, running_loop, uninterrupted
@@ -88,7 +92,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     SubscriberOperations,
     TimerOperations,
 )
-from pragmatic_ddd_sqlalchemy.operations.checks import LONG_TRANSACTION, CheckResult
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import LONG_TRANSACTION, CheckResult
 
 if TYPE_CHECKING:
     from pragmatic_ddd_cdc import CdcConnector

@@ -12,8 +12,8 @@ from pragmatic_ddd.application.arguments import check_count, check_type, checked
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.ports import ConsumerDeadLetter, IDeadLetterQueue
-from pragmatic_ddd_app.arguments import serializer_for, settings_source
-from pragmatic_ddd_app.brokers import broker_at
+from pragmatic_ddd_app.wiring.arguments import serializer_for, settings_source
+from pragmatic_ddd_app.wiring.brokers import broker_at
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 
 _logger = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.message_context import current_events
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd_app.durable.job_subscribers import JobSubscribers, no_subscriber_error
-from pragmatic_ddd_app.durable.read_model_effects import reject_in_read_model
-from pragmatic_ddd_app.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
+from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
+from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers, no_subscriber_error
+from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
 _TIMER_NAME = "job"  # stored: a job replaces or cancels the timer with this name

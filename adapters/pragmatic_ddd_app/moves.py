@@ -6,8 +6,8 @@ from typing import Any
 from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.application import Application
-from pragmatic_ddd_app.inbox_groups import NO_GROUP, inbox_uses
-from pragmatic_ddd_app.subscribers import Subscription, subscribed_names
+from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
+from pragmatic_ddd_app.registry.inbox_groups import NO_GROUP, inbox_uses
 from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving.inboxes import InboxMove
 from pragmatic_ddd_sqlalchemy.operations.moving.move import SubscriberMove

@@ -12,7 +12,7 @@ from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Job
 from pragmatic_ddd.domain.entity import id_of, is_identified_by, message_key
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
-from pragmatic_ddd_app.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
+from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
 
 
 def record_event(session: SessionOrUnitOfWork, instance: object, event: DomainEvent) -> None:

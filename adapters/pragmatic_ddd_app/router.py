@@ -17,11 +17,11 @@ from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.inbox import IGapPolicy
-from pragmatic_ddd_app.durable.options import DurableOptions
-from pragmatic_ddd_app.durable.read_models import checked_tables, listed_mappers
-from pragmatic_ddd_app.durable.sagas import SagaDeclaration, SagaTopics, declarations_of
+from pragmatic_ddd_app.declarations.options import DurableOptions
+from pragmatic_ddd_app.declarations.sagas import SagaDeclaration, SagaTopics, declarations_of
+from pragmatic_ddd_app.declarations.subscription import Condition, InboxChoice, Subscription
 from pragmatic_ddd_app.middleware import Middleware, checked_middleware
-from pragmatic_ddd_app.subscribers import Condition, InboxChoice, Subscription
+from pragmatic_ddd_app.registry.read_models import checked_tables, listed_mappers
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
 Declaration = Subscription | SagaDeclaration

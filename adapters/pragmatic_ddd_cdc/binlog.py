@@ -8,6 +8,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd_cdc.errors import CdcError
 from pragmatic_ddd_cdc.stalls import KEEP_ALIVE
 from pragmatic_ddd_cdc.transaction_log import LogState, TableName, execute, write
@@ -15,7 +16,6 @@ from pragmatic_ddd_cdc.transforms import regex_literal
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import server_code
-from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
 
 _DENIED = 1227
 _DAY_SECONDS = 86_400

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
-from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, warning
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE, is_source
 from pragmatic_ddd.application.metrics import NoMetrics
@@ -52,7 +52,6 @@ from pragmatic_ddd_kafka.diagnosis import check_replicas
 from pragmatic_ddd_kafka.topic_setup import create_single_partition_topics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
-from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
 
 _logger = logging.getLogger(__name__)
 

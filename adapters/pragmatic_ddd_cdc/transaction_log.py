@@ -8,9 +8,9 @@ from typing import Any, Protocol
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem
 
 APPLY = "run `pragmatic-ddd cdc apply`"
 

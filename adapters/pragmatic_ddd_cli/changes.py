@@ -20,8 +20,8 @@ from pragmatic_ddd_cli.terminal import (
     printable,
     progress_bar,
 )
+from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING, UNFINISHED
 from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, MessageFilter, OutboxOperations
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING, UNFINISHED
 from pragmatic_ddd_sqlalchemy.tables import ERASED
 
 Advance = Callable[[int], None]

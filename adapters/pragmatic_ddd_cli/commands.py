@@ -21,7 +21,7 @@ from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError, Out
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_app.durable.selection import Selection
+from pragmatic_ddd_app.registry.selection import Selection
 from pragmatic_ddd_cli import (
     cdc,
     dead_letters,
@@ -65,15 +65,14 @@ from pragmatic_ddd_relay import RelayService
 from pragmatic_ddd_relay.application import describe_error
 from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
-from pragmatic_ddd_sqlalchemy.errors import DDL
+from pragmatic_ddd_sqlalchemy.errors import DDL, is_permission_error
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
     DeliveryPage,
     MessageFilter,
     MessagePage,
 )
-from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
-from pragmatic_ddd_sqlalchemy.operations.timer_checks import OVERDUE_AFTER
+from pragmatic_ddd_sqlalchemy.operations.doctor.timer_checks import OVERDUE_AFTER
 from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
 
 T = TypeVar("T")

@@ -9,9 +9,9 @@ import attrs
 import typer
 
 from pragmatic_ddd.application.configuration.setting_types import duration
-from pragmatic_ddd.application.diagnosis import Severity
-from pragmatic_ddd_app.arguments import ALL_ROLES, checked_roles
-from pragmatic_ddd_app.subscriber_checks import LagResult
+from pragmatic_ddd.application.diagnosis import Severity, counted
+from pragmatic_ddd_app.doctor.subscriber_checks import LagResult
+from pragmatic_ddd_app.wiring.arguments import ALL_ROLES, checked_roles
 from pragmatic_ddd_cli import options
 from pragmatic_ddd_cli.advice import with_target
 from pragmatic_ddd_cli.targets import Target, opened
@@ -24,8 +24,7 @@ from pragmatic_ddd_cli.terminal import (
     print_line,
     progress_bar,
 )
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, CheckResult, DatabaseChecks
-from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, CheckResult, DatabaseChecks
 
 _PREFETCHED = "; a consumer may be stuck on prefetched ones, which only its health report shows"
 _INDENT = " " * 9

@@ -16,7 +16,7 @@ from pragmatic_ddd_app import ConsumerDeadLetters
 from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_cli.targets import Target
 from pragmatic_ddd_cli.terminal import print_remark
-from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
+from pragmatic_ddd_sqlalchemy.deliveries.selection import FINISHED, UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
     MessageFilter,
@@ -24,13 +24,9 @@ from pragmatic_ddd_sqlalchemy.operations import (
     TimerFilter,
 )
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
-    FINISHED,
-    UNFINISHED,
-    SubscriberSql,
-    has_tables,
-)
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.store.archives import find_archive
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 _SAMPLE_SIZE = 10_000
 _OPTIONS = {"event_type": "--type", "aggregate_type": "--aggregate-type"}

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 import attrs
 import typer
 
+from pragmatic_ddd.application.diagnosis import counted
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_cli import options
@@ -22,7 +23,6 @@ from pragmatic_ddd_cli.terminal import (
     progress_bar,
 )
 from pragmatic_ddd_sqlalchemy.operations import ReadModelPhase, RebuildPlan
-from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from pragmatic_ddd_sqlalchemy.read_models.review import describe_rows, describe_start
 

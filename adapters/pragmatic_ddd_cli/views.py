@@ -8,7 +8,7 @@ import attrs
 from pragmatic_ddd.ports import ConsumerDeadLetter, OutboxEntry
 from pragmatic_ddd.ports.timers import TimerBacklog
 from pragmatic_ddd_app.display import without_preamble
-from pragmatic_ddd_app.durable.comparison import Mismatch
+from pragmatic_ddd_app.doctor.comparison import Mismatch
 from pragmatic_ddd_cli.advice import with_target
 from pragmatic_ddd_cli.terminal import print_fields, print_line, print_table
 from pragmatic_ddd_sqlalchemy.operations import (

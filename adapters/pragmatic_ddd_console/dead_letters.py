@@ -20,6 +20,7 @@ from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
 from pragmatic_ddd_console.text import decoded_id, digest, shortened
 from pragmatic_ddd_console.workers import Workers
+from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING, UNFINISHED
 from pragmatic_ddd_sqlalchemy.operations import (
     DeadLetterSummary,
     DeliveryEntry,
@@ -28,7 +29,6 @@ from pragmatic_ddd_sqlalchemy.operations import (
     OutboxOperations,
     group_by_error,
 )
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING, UNFINISHED
 
 _audit = logging.getLogger("pragmatic_ddd_console.audit")
 

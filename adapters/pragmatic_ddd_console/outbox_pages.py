@@ -14,7 +14,7 @@ from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
 from pragmatic_ddd_console.subscriber_pages import SubscriberPages, if_permitted
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, TimerOperations
-from pragmatic_ddd_sqlalchemy.operations.correlation import find_chain
+from pragmatic_ddd_sqlalchemy.operations.history.correlation import find_chain
 
 _WINDOWS = {
     "5min": dt.timedelta(minutes=5),

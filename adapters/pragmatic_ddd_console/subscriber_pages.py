@@ -14,13 +14,13 @@ from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_console.dead_letters import DeadLetterPages, SubscriberSide, audit
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
 from pragmatic_ddd_console.workers import Workers
+from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING
+from pragmatic_ddd_sqlalchemy.errors import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
     SubscriberOperations,
     SubscriberStatus,
 )
-from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING
 
 T = TypeVar("T")
 

@@ -37,23 +37,23 @@ from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration
-from pragmatic_ddd_app.durable.delivery_transaction import Deliveries, Events
-from pragmatic_ddd_app.durable.handlers import DurableHandlers
-from pragmatic_ddd_app.durable.setup import DurableSetup
-from pragmatic_ddd_app.durable.waiting import error_for
-from pragmatic_ddd_app.handlers import HandlerContext
-from pragmatic_ddd_app.subscribers import Subscription
-from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_app.declarations.subscription import Subscription
+from pragmatic_ddd_app.handlers.context import HandlerContext
+from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, Events
+from pragmatic_ddd_app.handlers.durable import DurableHandlers
+from pragmatic_ddd_app.registry.durable import DurableSetup
+from pragmatic_ddd_app.runtime.waiting import error_for
+from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_pytest.joining import handler_commits_rejected
 from pragmatic_ddd_pytest.rows import RecordedRows, Transactions
 from pragmatic_ddd_pytest.timers import ManualTimers
+from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows, column_names
-from pragmatic_ddd_sqlalchemy.durable.event_progress import AwaitedEvent, EventProgress
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
-from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberSql
+from pragmatic_ddd_sqlalchemy.operations.event_progress import AwaitedEvent, EventProgress
 from pragmatic_ddd_sqlalchemy.rows import utc
 
 _MAX_STEPS = 2000

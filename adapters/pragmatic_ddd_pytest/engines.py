@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.ports import OutboxMode
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_app.arguments import sync_engine_of
-from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_app.wiring.arguments import sync_engine_of
+from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_pytest.joining import listening_to_sessions, sessions_redirected
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite, root_engine

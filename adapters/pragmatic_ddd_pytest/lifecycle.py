@@ -13,8 +13,8 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd.ports import OutboxMode
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_app.lifecycle import Lifecycle
-from pragmatic_ddd_app.notifier import Senders
+from pragmatic_ddd_app.runtime.lifecycle import Lifecycle
+from pragmatic_ddd_app.wiring.notifier import Senders
 from pragmatic_ddd_pytest.rows import RecordedRows, has_begun_in_sqlite
 from pragmatic_ddd_sqlalchemy.connections.engine import database_of
 

@@ -32,9 +32,9 @@ from pragmatic_ddd.ports import StoredMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_app.durable.waiting import progress_of
-from pragmatic_ddd_app.handlers import HandlerContext
-from pragmatic_ddd_app.subscribers import subscribed_names
+from pragmatic_ddd_app.declarations.subscription import subscribed_names
+from pragmatic_ddd_app.handlers.context import HandlerContext
+from pragmatic_ddd_app.runtime.waiting import progress_of
 from pragmatic_ddd_local import InMemoryBroadcastMessenger
 from pragmatic_ddd_pytest.durable import DurableDeliveries, FailedAttempt
 from pragmatic_ddd_pytest.engines import lost_events_reported, using_engine
@@ -50,10 +50,10 @@ from pragmatic_ddd_pytest.rows import RecordedRows
 from pragmatic_ddd_pytest.waiting import DeliveringEventWaiter
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
 from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on, can_await, running_loop
-from pragmatic_ddd_sqlalchemy.durable.event_progress import AwaitedEvent
+from pragmatic_ddd_sqlalchemy.operations.event_progress import AwaitedEvent
 
 if TYPE_CHECKING:
-    from pragmatic_ddd_app.broadcast import ApplicationMessenger
+    from pragmatic_ddd_app.runtime.broadcast import ApplicationMessenger
 
 T = TypeVar("T")
 Headers = Mapping[str, str] | None

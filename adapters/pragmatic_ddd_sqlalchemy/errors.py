@@ -343,3 +343,8 @@ def _routine(error: DBAPIError) -> object:
         return diagnostic.source_function
     cause = getattr(error.orig, "__cause__", None)  # asyncpg
     return getattr(cause, "server_source_function", None)
+
+
+def is_permission_error(error: BaseException) -> bool:
+    """Return whether a missing privilege has caused a store's error."""
+    return isinstance(error.__cause__, DBAPIError) and is_denied(error.__cause__)

@@ -34,3 +34,22 @@ class Finding:
     severity: Severity
     problem: str
     fix: str
+
+
+@attrs.frozen
+class Problem:
+    """A finding, before it is assigned to a check."""
+
+    problem: str
+    fix: str
+    severity: Severity = Severity.ERROR
+
+
+def warning(problem: str, fix: str) -> Problem:
+    """Return a problem that does not fail ``doctor``."""
+    return Problem(problem, fix, Severity.WARNING)
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a number with a noun in the singular or the plural."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"

@@ -17,7 +17,7 @@ CORRECT = (FIRST, SECOND, OTHER, DEPENDENT, DELAYED)
 _PROGRAM = """
 import runpy, secrets
 from pragmatic_ddd_sqlalchemy.durable import appending
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore as Store
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore as Store
 from tests.acceptance.faults.durable import part
 part._PATIENCE_SECONDS = 30
 {bug}

@@ -23,7 +23,7 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.ports.deliveries import ClaimRequest
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import durable_tables
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from tests.acceptance.faults.children import wait_for
 from tests.benchmarks.databases import BenchError

@@ -17,8 +17,8 @@ from pragmatic_ddd.application.configuration import MappingConfigurationSource, 
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
-from pragmatic_ddd_app.messaging import ConsumerConfig
-from pragmatic_ddd_app.retention import InboxConfig
+from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
+from pragmatic_ddd_app.wiring.retention import InboxConfig
 from pragmatic_ddd_cdc import CdcConfig
 from pragmatic_ddd_kafka import KafkaConfig
 from pragmatic_ddd_local import LocalEventManagerConfig

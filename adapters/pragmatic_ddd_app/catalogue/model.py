@@ -16,10 +16,10 @@ import attrs
 from pragmatic_ddd.application.broadcast import BroadcastSubscriber, IntegrationEvent
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd_app.application import Application
-from pragmatic_ddd_app.brokers import routed
-from pragmatic_ddd_app.messaging import Messaging
-from pragmatic_ddd_app.subscribers import Subscription
-from pragmatic_ddd_app.subscriptions import Subscriptions
+from pragmatic_ddd_app.declarations.subscription import Subscription
+from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_app.wiring.brokers import routed
+from pragmatic_ddd_app.wiring.messaging import Messaging
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_orjson.java_format import JavaBroadcastFormat, JavaFormat
 

@@ -1,1 +1,1 @@
-"""The tables and the store of durable subscribers."""
+"""The tables, rows, clock and transactions that deliveries, timers and sagas share."""

@@ -200,3 +200,7 @@ def claimed_positions(queue: QueueRow) -> list[QueuePosition]:
         QueuePosition(queue_key=queue["queue_key"], seq=queue["head"] + offset)
         for offset in range(queue["claimed"])
     ]
+
+
+# Its own aggregate type gives an expired early event a queue in which it blocks no other event.
+EARLY_EVENT = "pragmatic-ddd.early-event"

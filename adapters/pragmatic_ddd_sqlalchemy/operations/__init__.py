@@ -1,8 +1,7 @@
 """Operating an outbox, durable subscribers, timers and sagas: status, search and repairs."""
 
 from pragmatic_ddd_sqlalchemy.operations.activity import ActivityInterval
-from pragmatic_ddd_sqlalchemy.operations.checks import CheckResult, DatabaseChecks
-from pragmatic_ddd_sqlalchemy.operations.erasure import ErasureReport
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CheckResult, DatabaseChecks
 from pragmatic_ddd_sqlalchemy.operations.error_groups import (
     DeadLetterSummary,
     ErrorGroup,
@@ -10,7 +9,13 @@ from pragmatic_ddd_sqlalchemy.operations.error_groups import (
 )
 from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate
-from pragmatic_ddd_sqlalchemy.operations.history_operations import HistoryOperations
+from pragmatic_ddd_sqlalchemy.operations.history.erasure import ErasureReport
+from pragmatic_ddd_sqlalchemy.operations.history.history_operations import HistoryOperations
+from pragmatic_ddd_sqlalchemy.operations.history.timeline import (
+    Timeline,
+    TimelineDelivery,
+    TimelineEvent,
+)
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
     MessageDetail,
     MessagePage,
@@ -34,7 +39,6 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import (
     SubscriberOperations,
 )
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberStatus
-from pragmatic_ddd_sqlalchemy.operations.timeline import Timeline, TimelineDelivery, TimelineEvent
 from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
     TimerDetail,
     TimerEntry,

@@ -5,8 +5,8 @@ import datetime as dt
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import holder_of, lease_extension
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names
-from pragmatic_ddd_sqlalchemy.durable.claim_tokens import holder_of, lease_extension
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     QueuePosition,
     QueueRow,

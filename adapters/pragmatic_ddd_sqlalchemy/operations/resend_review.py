@@ -12,13 +12,13 @@ from collections.abc import Collection, Iterator, Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.diagnosis import counted
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, standalone_tables
+from pragmatic_ddd_sqlalchemy.errors import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
-from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
-from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.store.archives import find_archive

@@ -11,19 +11,20 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, safe_repr
 from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
+from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING, by_status
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, as_rows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, SagaRow, StoredTime
-from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.operations.cursors import Position, cursor_of, is_after, position_of
 from pragmatic_ddd_sqlalchemy.operations.saga_state import read_state
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING, by_status, has_tables
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
     TimerEntry,
     TimerFilter,
     TimerOperations,
 )
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 T = TypeVar("T")
 

@@ -21,8 +21,16 @@ from pragmatic_ddd.application.events.consumption import SLOW_HANDLER_THRESHOLD
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.deliveries.selection import (
+    BLOCKING,
+    FINISHED,
+    UNFINISHED,
+    SubscriberSql,
+)
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, RowT, as_rows, column_names
-from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryId,
     DeliveryReference,
@@ -30,19 +38,13 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     StoredTime,
     delivered_message,
 )
-from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, durable_tables
-from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.operations.error_groups import DeadLetterSummary
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import held_aggregates
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
-    BLOCKING,
-    FINISHED,
     SERVED_WITHIN,
-    UNFINISHED,
-    SubscriberSql,
     SubscriberStatus,
     find_read_model_table,
     known_subscribers,

@@ -10,11 +10,16 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.durable.monitor import HEARTBEAT_INTERVAL, UNSERVED_AFTER
 from pragmatic_ddd.application.events.consumption import SLOW_HANDLER_THRESHOLD
 from pragmatic_ddd.ports.deliveries import DeliveryStatus, SubscriberBacklog
+from pragmatic_ddd_sqlalchemy.deliveries.selection import (
+    BLOCKING,
+    UNFINISHED,
+    SubscriberSql,
+    by_status,
+)
+from pragmatic_ddd_sqlalchemy.deliveries.store import backlogs_of
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
-from pragmatic_ddd_sqlalchemy.durable.store import backlogs_of
-from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import (
-    STATUS_INDEX,
     DurableTables,
     rate_limit_table,
     read_model_table,
@@ -23,7 +28,6 @@ from pragmatic_ddd_sqlalchemy.errors import is_denied
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate, held_aggregates
 from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, recent_rate
 from pragmatic_ddd_sqlalchemy.operations.throttling import is_waiting_for_turn, last_turns
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.read_models.states import (
     ReadModelPhase,
     ReadModelStatus,
@@ -31,9 +35,6 @@ from pragmatic_ddd_sqlalchemy.read_models.states import (
 )
 from pragmatic_ddd_sqlalchemy.rows import utc
 
-BLOCKING = (DeliveryStatus.FAILED, DeliveryStatus.RETRYING)
-UNFINISHED = (*BLOCKING, DeliveryStatus.PENDING)
-FINISHED = (DeliveryStatus.DONE, DeliveryStatus.SKIPPED)
 SERVED_WITHIN = 3 * HEARTBEAT_INTERVAL
 # The alert SubscriberKeepsFailing has the same threshold.
 _FAILING_AFTER = 10
@@ -124,26 +125,6 @@ class SubscriberStatus(SubscriberBacklog):
         if not (self.read_model.is_loading or self.pending or self.retrying or self.failed):
             return None
         return self.read_model.summary
-
-
-@attrs.frozen
-class SubscriberSql:
-    """Builds queries on the rows of one subscriber."""
-
-    tables: DurableTables
-    group: str
-    name: str
-
-    def owns(self, table: sa.Table) -> sa.ColumnElement[bool]:
-        """Return the condition for its rows in any of the tables."""
-        return (table.c.consumer_group == self.group) & (table.c.subscriber == self.name)
-
-    def select(
-        self, statuses: Collection[str], *columns: sa.ColumnElement[Any]
-    ) -> "sa.Select[Any]":
-        """Return a query for columns of its deliveries in these statuses."""
-        table = self.tables.deliveries
-        return by_status(table, statuses, *columns).where(self.owns(table))
 
 
 def has_tables(tables: Sequence[sa.Table], connection: sa.Connection) -> bool:
@@ -247,16 +228,6 @@ def subscriber_statuses(
                 held_aggregates=len(held),
                 is_throttled=is_throttled,
             )
-
-
-def by_status(
-    table: sa.Table, statuses: Collection[str], *columns: sa.ColumnElement[Any]
-) -> "sa.Select[Any]":
-    """Return a query for columns of the deliveries in these statuses."""
-    query = sa.select(*columns).where(table.c.status.in_(sorted(map(str, statuses))))
-    for name in MYSQL:
-        query = query.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", name)
-    return query
 
 
 def _count_withdrawn(

@@ -20,12 +20,6 @@ from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
 )
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow, TimerSummary
 from pragmatic_ddd_sqlalchemy.durable.tables import TIMER_INDEX
-from pragmatic_ddd_sqlalchemy.durable.timers import (
-    MAX_RETRY_DELAY,
-    TimerRows,
-    message_in,
-    primary_key_of,
-)
 from pragmatic_ddd_sqlalchemy.operations.cursors import START, cursor_of, is_after, position_of
 from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
@@ -33,6 +27,12 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import Subscriber
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
+from pragmatic_ddd_sqlalchemy.timers.store import (
+    MAX_RETRY_DELAY,
+    TimerRows,
+    message_in,
+    primary_key_of,
+)
 
 _logger = logging.getLogger(__name__)
 

@@ -21,12 +21,12 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ClaimLostError, SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
-from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.emptying import empty_tables
 from pragmatic_ddd_sqlalchemy.read_models.prepending import DeliveryLockedError, Prepender

@@ -7,9 +7,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery, NewQueue
+from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names, time_text
-from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue
-from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, QueueKey, QueueRow, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, hashed_key
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel

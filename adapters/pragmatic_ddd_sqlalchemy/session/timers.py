@@ -11,8 +11,8 @@ from pragmatic_ddd.domain.entity import id_of, is_identified_by, message_key
 from pragmatic_ddd.domain.scheduling import Cancellation, Completion, ScheduledEvent
 from pragmatic_ddd.errors import ForeignEventError
 from pragmatic_ddd.ports.timers import SagaStatus, TimerChange, TimerKind
-from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.session.savepoints import Pin, State
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 
 def removal_of(aggregate: AggregateRoot) -> TimerChange:

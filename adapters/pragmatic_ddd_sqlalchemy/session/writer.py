@@ -39,7 +39,6 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     check_same_database,
     is_autocommit,
 )
-from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.session.children import has_changed_column
 from pragmatic_ddd_sqlalchemy.session.root_locks import load_changed_roots, touch_changed_roots
@@ -47,6 +46,7 @@ from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, Pin, State
 from pragmatic_ddd_sqlalchemy.session.timers import removal_of, requested_changes, start_saga
 from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key, version_of
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 _logger = logging.getLogger(__name__)
 

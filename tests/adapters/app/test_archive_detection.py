@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
-from pragmatic_ddd_app.durable import recurring
+from pragmatic_ddd_app.declarations import recurring
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
@@ -15,7 +15,7 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_archive_table,
     outbox_table,
 )
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.adapters.app.shop import an_app
 from tests.databases import EVERY_DATABASE, own_database
 

@@ -12,7 +12,7 @@ from pragmatic_ddd.application.configuration import (
     MappingConfigurationSource,
 )
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_app.brokers import broker_at
+from pragmatic_ddd_app.wiring.brokers import broker_at
 from pragmatic_ddd_kafka import KafkaConfig
 from pragmatic_ddd_rabbitmq import RabbitMqConfig
 from pragmatic_ddd_redis import RedisConfig

@@ -10,7 +10,7 @@ from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
 from pragmatic_ddd.ports import ConsumerLag
-from pragmatic_ddd_app import subscriber_checks
+from pragmatic_ddd_app.doctor import subscriber_checks
 from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager
 from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
 from tests.adapters.app.shop import Paid, Shipped, an_app

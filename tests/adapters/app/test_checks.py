@@ -28,8 +28,8 @@ from pragmatic_ddd_sqlalchemy import (
     id_segment_table,
     outbox_table,
 )
-from pragmatic_ddd_sqlalchemy.operations import checks
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, DatabaseChecks
+from pragmatic_ddd_sqlalchemy.operations.doctor import checks
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
 from tests import servers
 from tests.adapters.app.shop import (
     ASYNC_DRIVERS,

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.application.inbox import CachedInbox, once
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
-from pragmatic_ddd_app import inbox_groups
+from pragmatic_ddd_app.registry import inbox_groups
 from pragmatic_ddd_redis import RedisInboxCache
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyInbox,
@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy import (
     inbox_table,
     watermark_table,
 )
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests import servers
 from tests.adapters.app.shop import (
     FAST_RETRIES,

@@ -13,7 +13,7 @@ from sqlalchemy import orm
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.adapters.app.shop import Paid, an_app, database
 
 

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy import metadata
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests import servers
 from tests.adapters.app.shop import Paid, an_app
 from tests.adapters.cli.test_commands import cli, module, pytestmark, store

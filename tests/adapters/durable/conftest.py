@@ -7,7 +7,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from tests.adapters.durable.service import HOUR, TABLES, Base, an_app
 from tests.adapters.durable.store_steps import SHIP, claim, events, finish

@@ -16,7 +16,7 @@ from pragmatic_ddd.application.durable.subscribers import (
     ThreadWorkers,
 )
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,

@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd_app.durable.connection_slots import ConnectionSlots
+from pragmatic_ddd_app.handlers.connection_slots import ConnectionSlots
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     PATIENCE,
@@ -27,7 +27,7 @@ from tests.adapters.durable.service import (
 def test_hanging_subscribers_leave_a_connection_to_another(
     new_engine, database, monkeypatch, pool_size, hanging_handlers
 ):
-    monkeypatch.setattr("pragmatic_ddd_app.durable.connection_slots._SLOW_SECONDS", 0.05)
+    monkeypatch.setattr("pragmatic_ddd_app.handlers.connection_slots._SLOW_SECONDS", 0.05)
     app = an_app(new_engine(pool_size=pool_size, max_overflow=0))
     connected = []
     may_return = threading.Event()

@@ -6,7 +6,7 @@ import attrs
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,
@@ -181,7 +181,7 @@ def test_statements_of_an_application_for_a_lone_event(engine, database):
 @on_every_database
 def test_a_claim_ends_at_the_byte_limit(new_store, engine, monkeypatch):
     for module in ("claims", "single_statements"):
-        monkeypatch.setattr(f"pragmatic_ddd_sqlalchemy.durable.{module}.MAX_CLAIM_BYTES", 1000)
+        monkeypatch.setattr(f"pragmatic_ddd_sqlalchemy.deliveries.{module}.MAX_CLAIM_BYTES", 1000)
     store = new_store(engine)
     store.store(events("a1", payload=f'"{"x" * 5000}"'.encode()))
     store.store(events("a2 a3 a4", payload=f'"{"é" * 300}"'.encode()))

@@ -13,7 +13,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.rows import utc
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (

@@ -254,7 +254,7 @@ def test_an_invalid_timeout_is_rejected(app, timeout):
 def test_hung_conditions_do_not_stop_an_async_subscriber(
     app, database, time_out, wake, monkeypatch
 ):
-    monkeypatch.setattr("pragmatic_ddd_app.durable.concurrency._MAX_BLOCKING_THREADS", 1)
+    monkeypatch.setattr("pragmatic_ddd_app.handlers.concurrency._MAX_BLOCKING_THREADS", 1)
 
     def is_wanted(event):
         if event.label == "a1":

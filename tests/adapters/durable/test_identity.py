@@ -11,9 +11,9 @@ from pragmatic_ddd.application.events.formats import checked_formats, decode_for
 from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError
 from pragmatic_ddd_app import ForeignMessage
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberSql
+from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests import servers
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (

@@ -10,8 +10,8 @@ import pytest
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryResult, DeliveryStatus
 from pragmatic_ddd_app import Retry
-from pragmatic_ddd_sqlalchemy.durable import superseding
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries import superseding
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.durable.service import (
     HOUR,
     PATIENCE,

@@ -15,7 +15,7 @@ from pragmatic_ddd.ports.message_headers import PREVIOUS_PLACE
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_sqlalchemy import inbox_table, read_model_table, watermark_table
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key, rate_limit_table
 from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving import deliveries, sagas

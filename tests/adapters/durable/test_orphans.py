@@ -6,9 +6,9 @@ import logging
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.durable import orphans
-from pragmatic_ddd_sqlalchemy.durable.orphans import OrphanRepair, count_orphans
-from pragmatic_ddd_sqlalchemy.operations.delivery_checks import delivery_problems
+from pragmatic_ddd_sqlalchemy.deliveries import orphans
+from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair, count_orphans
+from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import delivery_problems
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,

@@ -8,11 +8,11 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation
+from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberSql
 from tests.adapters.durable.service import HOUR, TABLES, Note, an_app, change, pass_time, rows
 from tests.adapters.durable.store_steps import claim, drain, events, finish
 from tests.adapters.durable.workflow import Parcel, fire, make_due, outbox_events

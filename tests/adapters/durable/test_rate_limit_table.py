@@ -11,8 +11,8 @@ from pragmatic_ddd.application.durable.rate_limiter import TurnRequest
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_app import RateLimit, Router
 from pragmatic_ddd_sqlalchemy import rate_limit_ddl, rate_limit_table, validate_schema
+from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from pragmatic_ddd_sqlalchemy.durable.turn_schedule import SqlAlchemyTurnSchedule
 from tests.adapters.durable.service import (
     HOUR,
     TABLES,

@@ -5,7 +5,8 @@ import datetime as dt
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_app import RateLimit, lifecycle
+from pragmatic_ddd_app import RateLimit
+from pragmatic_ddd_app.runtime import lifecycle
 from pragmatic_ddd_relay import RelayService
 from tests.adapters.durable.service import HOUR, Echo, Step, an_app, publish, rows, states
 

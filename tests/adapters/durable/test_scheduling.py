@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.durable import monitor
 from pragmatic_ddd_app import MessageContext, Retry
-from pragmatic_ddd_app.durable import mismatch_log
+from pragmatic_ddd_app.doctor import mismatch_log
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,

@@ -6,7 +6,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.adapters.durable.service import Step, an_app, on_postgresql
 from tests.adapters.durable.test_moves import (
     BROKER,

@@ -8,10 +8,10 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app import Retry
-from pragmatic_ddd_app.durable import catching_up, timer_loop
+from pragmatic_ddd_app.runtime import catching_up, timer_loop
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_pytest import OutboxTester
-from pragmatic_ddd_sqlalchemy.durable import firing, timeout_holds
+from pragmatic_ddd_sqlalchemy.timers import firing, timeout_holds
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import HOUR, TABLES, change, on_every_database, rows
 from tests.adapters.durable.workflow import (

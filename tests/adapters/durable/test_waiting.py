@@ -20,9 +20,9 @@ from pragmatic_ddd.errors import (
     WaitTimeoutError,
 )
 from pragmatic_ddd_app import Retry
-from pragmatic_ddd_app.durable import waiting
-from pragmatic_ddd_sqlalchemy.durable import event_progress
-from pragmatic_ddd_sqlalchemy.durable.event_progress import EventProgress
+from pragmatic_ddd_app.runtime import waiting
+from pragmatic_ddd_sqlalchemy.operations import event_progress
+from pragmatic_ddd_sqlalchemy.operations.event_progress import EventProgress
 from tests.adapters.durable.service import (
     HOUR,
     PATIENCE,

@@ -5,7 +5,7 @@ import datetime as dt
 import attrs
 
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from tests.adapters.durable.service import HOUR, TABLES, an_app, change
 from tests.adapters.durable.store_steps import SHIP, claim, events

@@ -4,7 +4,7 @@ import pytest
 
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
-from pragmatic_ddd_sqlalchemy.operations.correlation import find_chain
+from pragmatic_ddd_sqlalchemy.operations.history.correlation import find_chain
 from tests.adapters.console.conftest import store
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.durable.service import TABLES, change, on_every_database

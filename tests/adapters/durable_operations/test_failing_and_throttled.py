@@ -11,7 +11,7 @@ from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd_app import RateLimit, Retry, RetryLater
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import rate_limit_table
-from pragmatic_ddd_sqlalchemy.durable import failure_streaks
+from pragmatic_ddd_sqlalchemy.deliveries import failure_streaks
 from tests.adapters.app.shop import eventually
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.durable.service import (

@@ -8,7 +8,7 @@ import socket
 import attrs
 
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
-from pragmatic_ddd_sqlalchemy.durable import claim_tokens
+from pragmatic_ddd_sqlalchemy.deliveries import claim_tokens
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from pragmatic_ddd_sqlalchemy.tables import MAX_TOKEN_LENGTH
 from tests.adapters.console.visitor import text_of, visitor_of
@@ -25,7 +25,7 @@ def hang(shop, monkeypatch):
     with monkeypatch.context() as patch:
         for module in ("claims", "single_statements"):
             patch.setattr(
-                f"pragmatic_ddd_sqlalchemy.durable.{module}.new_claim_token", lambda _: token
+                f"pragmatic_ddd_sqlalchemy.deliveries.{module}.new_claim_token", lambda _: token
             )
         (queue,) = claim(shop.store)
     shop.store.complete(queue.deliveries[:1])

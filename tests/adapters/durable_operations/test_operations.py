@@ -7,11 +7,8 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError, SubscriptionError
-from pragmatic_ddd_sqlalchemy.operations import (
-    MessageFilter,
-    delivery_changes,
-    subscriber_operations,
-)
+from pragmatic_ddd_sqlalchemy.deliveries import changes as delivery_changes
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter, subscriber_operations
 from tests.adapters.durable.service import (
     TABLES,
     on_every_database,

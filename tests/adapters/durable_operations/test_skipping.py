@@ -9,7 +9,9 @@ import pytest
 from sqlalchemy import orm
 
 from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError
-from pragmatic_ddd_sqlalchemy.operations import MessageFilter, claim_revocation, delivery_changes
+from pragmatic_ddd_sqlalchemy.deliveries import changes as delivery_changes
+from pragmatic_ddd_sqlalchemy.deliveries import claim_revocation
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,

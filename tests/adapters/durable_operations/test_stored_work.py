@@ -6,11 +6,12 @@ import re
 import pytest
 
 from pragmatic_ddd.ports.deliveries import Registration
-from pragmatic_ddd_app.durable import mismatch_log
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.operations import delivery_samples, subscriber_operations
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberSql
+from pragmatic_ddd_app.doctor import mismatch_log
+from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
+from pragmatic_ddd_sqlalchemy.operations.doctor import delivery_samples
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.adapters.app.shop import eventually
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.durable.conftest import transactions

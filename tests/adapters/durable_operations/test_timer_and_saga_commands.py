@@ -2,7 +2,7 @@
 
 import pytest
 
-from pragmatic_ddd_sqlalchemy.operations import timer_checks
+from pragmatic_ddd_sqlalchemy.operations.doctor import timer_checks
 from tests.adapters.cli.test_commands import on
 from tests.adapters.durable.service import TABLES, Echo, Step, an_app, on_every_database
 from tests.adapters.durable.workflow import Begun, Moved, a_saga_app, idle, send, timer_names

@@ -9,8 +9,8 @@ import pytest
 from pragmatic_ddd.errors import ClaimLostError, UnfinishedWorkError
 from pragmatic_ddd.testing.messages import a_message, delivered, failed
 from pragmatic_ddd_local import InMemoryOutboxStore
-from pragmatic_ddd_sqlalchemy.operations import aggregate_rows, erasure
-from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.operations.history import aggregate_rows, erasure
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 from tests.adapters.durable.service import HOUR, TABLES, change, on_every_database, rows, states

@@ -9,9 +9,9 @@ import pytest
 
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import WaitTimeoutError
-from pragmatic_ddd_app.durable import waiting
-from pragmatic_ddd_app.durable.read_model_loop import ReadModelLoop
-from pragmatic_ddd_app.runtime import Runtime
+from pragmatic_ddd_app.runtime import waiting
+from pragmatic_ddd_app.runtime.process import Runtime
+from pragmatic_ddd_app.runtime.read_model_loop import ReadModelLoop
 from pragmatic_ddd_cli import rebuild
 from pragmatic_ddd_sqlalchemy.read_models import states
 from pragmatic_ddd_sqlalchemy.read_models.loader import Loader

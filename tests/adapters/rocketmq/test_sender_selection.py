@@ -7,7 +7,7 @@ import pytest
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_app.brokers import broker_at
+from pragmatic_ddd_app.wiring.brokers import broker_at
 from pragmatic_ddd_rocketmq import RocketMqConfig
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.letters import plant

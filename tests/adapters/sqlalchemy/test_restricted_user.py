@@ -14,7 +14,7 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_table,
 )
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, DatabaseChecks
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
 from tests.databases import postgresql_engine
 
 pytestmark = pytest.mark.service("postgresql")

@@ -11,7 +11,7 @@ import attrs
 
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd.ports.timers import TimerChange, TimerKind
-from pragmatic_ddd_sqlalchemy.operations import delivery_changes
+from pragmatic_ddd_sqlalchemy.deliveries import changes as delivery_changes
 from tests.model.durable.database import Database, message_id_for
 from tests.model.durable.reference import (
     EXPIRED,

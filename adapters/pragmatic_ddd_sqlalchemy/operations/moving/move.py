@@ -14,6 +14,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.moving.deliveries import DeliveryMove, MergeReport
@@ -31,7 +32,6 @@ from pragmatic_ddd_sqlalchemy.operations.moving.subscriptions import (
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     SERVED_WITHIN,
-    UNFINISHED,
     find_read_model_table,
     has_tables,
     known_subscribers,

@@ -17,11 +17,11 @@ from collections.abc import Collection, Mapping
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.moving.names import SubscriberKey, belongs_to
-from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem
 
 _MARKER = "(moved subscriber)"
 _RESERVED_FOR = dt.timedelta(days=30)

@@ -25,8 +25,8 @@ from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd_app import Application, Retry
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
-from pragmatic_ddd_sqlalchemy.durable.appending import Appender
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.brokers.topics import group_of
 from tests.acceptance.faults.children import wait_for

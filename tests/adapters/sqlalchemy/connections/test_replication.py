@@ -30,10 +30,11 @@ from pragmatic_ddd_sqlalchemy import (
     inbox_table,
     watermark_table,
 )
-from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from pragmatic_ddd_sqlalchemy.operations import DatabaseChecks, server_checks
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
+from pragmatic_ddd_sqlalchemy.operations import DatabaseChecks
+from pragmatic_ddd_sqlalchemy.operations.doctor import server_checks
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
 from tests.adapters.durable.service import HOUR
 from tests.adapters.durable.store_steps import SHIP, events

@@ -14,7 +14,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
 from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import cdc_sql
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
-from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, DatabaseChecks
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.dialects.statement_costs import (

@@ -1,0 +1,1 @@
+"""What a service declares: subscribers, sagas and recurring events."""

@@ -1,0 +1,33 @@
+"""Finds the subscribers for which ``depends_on`` does not ensure that the dependency has run."""
+
+from collections.abc import Sequence
+
+from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
+
+
+def dependency_warnings(
+    dependents: Sequence[Subscription], declared: Sequence[Subscription]
+) -> list[tuple[str, str]]:
+    """Return a problem and its fix for each ``latest_only`` dependency of these subscribers."""
+    latest_only = [subscription for subscription in declared if subscription.options.latest_only]
+    pairs = {
+        (dependent.name, dependency.name)
+        for dependent in dependents
+        for dependency in latest_only
+        if dependency.name in dependent.depends_on
+        and not subscribed_names([dependent]).isdisjoint(subscribed_names([dependency]))
+    }
+    return [_warning(dependent, dependency) for dependent, dependency in sorted(pairs)]
+
+
+def _warning(dependent: str, dependency: str) -> tuple[str, str]:
+    problem = (
+        f"subscriber {dependent!r} depends on {dependency!r}, which has latest_only=True. A "
+        f"superseded event counts as finished, so {dependent!r} can handle it before "
+        f"{dependency!r} has run at all"
+    )
+    fix = (
+        f"remove latest_only from {dependency!r}, or let it publish an event when it has "
+        f"finished, and subscribe {dependent!r} to that event instead"
+    )
+    return problem, fix

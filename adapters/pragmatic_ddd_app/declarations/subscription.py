@@ -1,0 +1,257 @@
+"""A declared subscriber, and the checks that its handler fits its arguments and the engine."""
+
+import inspect
+import types
+import typing
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Literal, Self
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Mapper, Session
+
+from pragmatic_ddd.application.arguments import check_port
+from pragmatic_ddd.application.inbox import OnceSubscriber
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain.annotations import signature_of
+from pragmatic_ddd.domain.callables import is_async, takes_arguments
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.ports import Delivery, ISubscriberRegistry
+from pragmatic_ddd.ports.inbox import IGapPolicy, IInbox
+from pragmatic_ddd_app.declarations.options import DurableOptions
+from pragmatic_ddd_app.injection import Parameter, Source, annotation_of, parameters_of
+from pragmatic_ddd_app.middleware import Middleware
+from pragmatic_ddd_sqlalchemy.inbox.inboxes import SqlAlchemyWatermarkInbox
+from pragmatic_ddd_sqlalchemy.sagas.handler import SagaHandler
+
+InboxChoice = bool | Literal["watermark"] | IInbox[Any]
+Condition = Callable[[Any], bool | Awaitable[bool]]
+EventTypes = Sequence[type[DomainEvent]]
+
+
+@attrs.frozen(kw_only=True)
+class Subscription:
+    """A handler and the arguments of its decorator; see ``Application.subscriber``.
+
+    Attributes:
+        middleware: That of its router.
+        event_types: The events that it handles. Set by ``resolved``.
+        parameters: What the handler takes after the event. Set by ``resolved``.
+        saga: The saga that it belongs to, if any.
+        is_local: Whether its event is a saga's timeout that comes from no topic.
+        tables: The tables that it writes, if it is a read model.
+        mappers: The mapped classes through which those tables were listed.
+    """
+
+    name: str
+    handler: Callable[..., Any]
+    event_type: object
+    topic: str | Sequence[str] | None
+    inbox: InboxChoice
+    on_gap: IGapPolicy | None
+    condition: Condition | None
+    depends_on: Sequence[str]
+    delivery: Delivery
+    allow_commit: bool = False
+    options: DurableOptions = attrs.Factory(DurableOptions)
+    middleware: Sequence[Middleware] = ()
+    event_types: EventTypes = ()
+    parameters: Sequence[Parameter] = ()
+    saga: SagaHandler | None = None
+    is_local: bool = False
+    tables: Sequence[sa.Table] = ()
+    mappers: Sequence[Mapper[object]] = ()
+
+    @property
+    def is_async(self) -> bool:
+        """Whether the handler is an ``async def``."""
+        return is_async(self.handler) or is_async(inspect.unwrap(self.handler))
+
+    @property
+    def has_custom_inbox(self) -> bool:
+        """Whether ``inbox`` is an ``IInbox``."""
+        return not isinstance(self.inbox, bool | str)
+
+    @property
+    def runs_in_task(self) -> bool:
+        """Whether it needs no thread. A custom inbox or gap policy may block."""
+        return self.is_async and not self.has_custom_inbox and self.on_gap is None
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """The topics that the decorator names, if any."""
+        return (self.topic,) if isinstance(self.topic, str) else tuple(self.topic or ())
+
+    def check(self) -> None:
+        """Raise ``SubscriptionError`` if the arguments do not fit each other."""
+        self._reject(
+            self._problem() or _signature_problem(self.handler, has_inbox=bool(self.inbox))
+        )
+        self._reject(self.options.problem() or self._options_problem())
+        self._reject(self._allow_commit_problem())
+        if self.on_gap is not None:
+            check_port("on_gap", self.on_gap, IGapPolicy)
+
+    def resolved(self, known: EventTypes, *, is_engine_async: bool) -> Self:
+        """Return a copy for one application, or raise ``SubscriptionError``."""
+        found = attrs.evolve(
+            self,
+            event_types=self.event_types
+            or event_types_of(
+                f"subscriber {self.name!r}", self._wanted(known), known, ", or pass event_type="
+            ),
+            parameters=parameters_of(self.name, self.handler, self.inbox),
+        )
+        self._reject(_transaction_problem(found, is_engine_async=is_engine_async))
+        return found
+
+    def session_class(self, *, is_engine_async: bool) -> type | None:
+        """Return the most specific session class that a parameter asks for."""
+        base = AsyncSession if is_engine_async else Session
+        wanted = [one.annotation for one in self.parameters if one.source is Source.SESSION]
+        classes = [one for one in wanted if isinstance(one, type) and issubclass(one, base)]
+        return max(classes, key=lambda one: len(one.__mro__), default=None)
+
+    def register(
+        self,
+        registry: ISubscriberRegistry,
+        handler: Callable[[Any], Any],
+        condition: Callable[[Any], Any] | None = None,
+    ) -> None:
+        """Register a function in place of the handler, for each of the event types."""
+        for event_type in self.event_types:
+            registry.register_subscriber(
+                self.name,
+                event_type,
+                handler,
+                condition=condition,
+                depends_on=self.depends_on,
+                delivery=self.delivery,
+            )
+
+    def _reject(self, problem: str | None) -> None:
+        if problem:
+            raise SubscriptionError(f"subscriber {self.name!r}: {problem}")
+
+    def _wanted(self, known: EventTypes) -> object:
+        """Return the class or union of its events, by default from the first annotation."""
+        if self.event_type is not None:
+            return self.event_type
+        annotation = annotation_of(self.handler, 0, known)
+        items = typing.get_args(annotation)
+        is_list = typing.get_origin(annotation) in (list, Sequence, Iterable) and len(items) == 1
+        if is_list and self.options.batch_size is None:
+            self._reject("a handler that takes a list needs batch_size, as in batch_size=100")
+        if not is_list and self.options.batch_size is not None:
+            self._reject("with batch_size, annotate the first parameter as in list[OrderPaid]")
+        return items[0] if is_list else annotation
+
+    def _options_problem(self) -> str | None:
+        has_own_inbox = not isinstance(self.inbox, bool) or isinstance(self.handler, OnceSubscriber)
+        if self.options.batch_size is not None and has_own_inbox:
+            return "a watermark or a custom inbox takes one event at a time: remove batch_size"
+        if self.inbox == "watermark" and not self.options.ordered:
+            return 'inbox="watermark" must receive every event in order: remove ordered=False'
+        return self._latest_only_problem() if self.options.latest_only else None
+
+    def _allow_commit_problem(self) -> str | None:
+        given: object = self.allow_commit
+        if not isinstance(given, bool):
+            return f"allow_commit must be True or False, got {given!r}"
+        has_own_inbox = self.has_custom_inbox or isinstance(self.handler, OnceSubscriber)
+        if self.allow_commit and has_own_inbox:
+            return "a custom inbox controls its own transaction: remove allow_commit"
+        return None
+
+    def _latest_only_problem(self) -> str | None:
+        if not self.options.ordered:
+            return "latest_only=True needs one queue for each aggregate: remove ordered=False"
+        is_watermark = self.inbox == "watermark" or isinstance(self.inbox, SqlAlchemyWatermarkInbox)
+        if is_watermark or self.on_gap is not None:
+            return "a watermark must receive every event: remove latest_only, or use inbox=True"
+        if self.condition is not None:
+            return (
+                "with latest_only=True, an event that fails the condition would supersede one that "
+                "meets it: remove latest_only, or check the condition in the handler"
+            )
+        return None
+
+    def _problem(self) -> str | None:
+        is_watermark = self.inbox == "watermark"
+        if not (isinstance(self.inbox, bool) or is_watermark or hasattr(self.inbox, "handle")):
+            return f'inbox must be True, False, "watermark" or an IInbox, got {self.inbox!r}'
+        if self.delivery not in list(Delivery):
+            return f"delivery must be a pragmatic_ddd.ports.Delivery, got {self.delivery!r}"
+        if self.condition is not None and not takes_arguments(self.condition, 1):
+            return "condition must be a function that takes the event"
+        if self.on_gap is not None and isinstance(self.inbox, bool):
+            return 'on_gap needs inbox="watermark", which detects gaps'
+        if is_watermark and (self.condition or self.delivery is Delivery.DELAYED):
+            return (
+                'inbox="watermark" must receive every event in order: remove condition and delivery'
+            )
+        return None if self.topic is None else _topic_problem(self.topic)
+
+
+def subscribed_names(subscriptions: Iterable[Subscription]) -> set[str]:
+    """Return the names and aliases of the events that have a subscriber."""
+    events = [event for one in subscriptions for event in one.event_types]
+    return {name for event in events for name in (event.event_type, *event.event_aliases)}
+
+
+def event_types_of(owner: str, wanted: object, known: EventTypes, advice: str = "") -> EventTypes:
+    """Return the known events that match a class or a union."""
+    is_union = typing.get_origin(wanted) in (typing.Union, types.UnionType)
+    found: list[type[DomainEvent]] = []
+    for one in typing.get_args(wanted) if is_union else [wanted]:
+        if not isinstance(one, type) or not issubclass(one, DomainEvent):
+            got = "no annotation" if one is inspect.Parameter.empty else repr(one)
+            raise SubscriptionError(
+                f"{owner}: annotate the handler's first parameter with an event "
+                f"class{advice}; got {got}"
+            )
+        matches = [each for each in known if issubclass(each, one)]
+        if not matches:
+            raise SubscriptionError(f"{owner}: add {one.__qualname__} to Application(events=[...])")
+        found += matches
+    return list(dict.fromkeys(found))
+
+
+def _topic_problem(topic: object) -> str | None:
+    topics = topic if isinstance(topic, list | tuple) else [topic]
+    if topics and all(isinstance(one, str) and one.strip() for one in topics):
+        return None
+    return f"topic must be the name of a topic, or a list of them, got {topic!r}"
+
+
+def _transaction_problem(one: Subscription, *, is_engine_async: bool) -> str | None:
+    """Return why the handler cannot get the session or the unit of work that it asks for."""
+    wanted = [each for each in one.parameters if each.is_transactional]
+    if wanted and one.has_custom_inbox:
+        return f"a custom inbox passes only the second parameter: remove {wanted[0].name!r}"
+    if wanted and one.is_async != is_engine_async:
+        kind = "inbox handler" if one.inbox else "event handler with a session"
+        if one.is_async:
+            return f"an async def {kind} needs an AsyncEngine: pass one, or use a plain def"
+        return f"with an AsyncEngine, an {kind} must be an async def"
+    for each in wanted:
+        is_of_inbox = bool(one.inbox) and each is wanted[0]
+        name = "the second parameter" if is_of_inbox else f"parameter {each.name!r}"
+        if is_engine_async and each.is_sync(subclasses=not is_of_inbox):
+            return f"annotate {name} as AsyncSession or AsyncUnitOfWork, and await its calls"
+        if each.is_async and not is_engine_async and not is_of_inbox:
+            return f"{name} is asynchronous, which needs an AsyncEngine and an async def"
+    return None
+
+
+def _signature_problem(handler: Callable[..., object], *, has_inbox: bool) -> str | None:
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        return "the handler must not be a generator: remove yield"
+    try:
+        signature_of(handler).bind_partial(*range(1 + has_inbox))
+    except TypeError:
+        if has_inbox:
+            return "with an inbox, the handler must take two arguments: the event and the session"
+        return "the handler must be a function that takes the event"
+    return None

@@ -1,0 +1,1 @@
+"""Compares an application's code and settings with its database and broker."""

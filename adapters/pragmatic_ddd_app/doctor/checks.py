@@ -1,0 +1,404 @@
+"""The checks of ``pragmatic-ddd doctor`` that need an application's code and settings."""
+
+import contextlib
+import datetime as dt
+import functools
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapper
+
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import (
+    ICreatesTopics,
+    IDiagnoses,
+    IDiagnosesConsumer,
+    IReportsLag,
+)
+from pragmatic_ddd.application.configuration.sources import keys_of
+from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, warning
+from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
+from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.errors import ConfigurationError, PragmaticError
+from pragmatic_ddd.ports import ConsumerLag, OutboxMode
+from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
+from pragmatic_ddd_app.administration import Administration
+from pragmatic_ddd_app.declarations.dependency_warnings import dependency_warnings
+from pragmatic_ddd_app.display import without_passwords
+from pragmatic_ddd_app.doctor.comparison import Mismatch, StoredWorkComparison
+from pragmatic_ddd_app.doctor.decoding_checks import DecodingCheck
+from pragmatic_ddd_app.doctor.move_check import move_problems
+from pragmatic_ddd_app.doctor.subscriber_checks import (
+    LagResult,
+    delay_problems,
+    inbox_problems,
+    measure_lag,
+)
+from pragmatic_ddd_app.handlers.durable import DurableHandlers
+from pragmatic_ddd_app.registry.format_checks import java_warnings
+from pragmatic_ddd_app.service_scope import SINGLETON_PROBLEM, SingletonCheck
+from pragmatic_ddd_app.wiring.arguments import checked_roles
+from pragmatic_ddd_app.wiring.cdc import broker_problem, database_problem, is_in_use
+from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
+from pragmatic_ddd_app.wiring.retention import InboxConfig
+from pragmatic_ddd_app.wiring.unknown_settings import KeyRecorder, unknown_settings
+from pragmatic_ddd_local import LocalEventManagerConfig
+from pragmatic_ddd_relay.application import describe_error
+from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
+from pragmatic_ddd_sqlalchemy.errors import DDL
+from pragmatic_ddd_sqlalchemy.operations.doctor import delivery_checks, row_checks, timer_checks
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import (
+    CHECKS,
+    Check,
+    CheckResult,
+    DatabaseChecks,
+)
+from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import CheckSkippedError
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.read_models.history import read_history, unknown_events_problem
+from pragmatic_ddd_sqlalchemy.read_models.review import long_transactions
+
+_MIB = 1024 * 1024
+_MAX_COUNTED_LETTERS = 100
+
+
+class ApplicationChecks:
+    """Adds an application's checks to those of its database; see ``Application.run_checks``."""
+
+    def __init__(
+        self,
+        administration: Administration,
+        roles: object,
+        long_transaction: dt.timedelta,
+        on_progress: Callable[[int, int], object] | None,
+    ) -> None:
+        self.administration, self.on_progress = administration, on_progress
+        self.wiring = wiring = administration.wiring
+        self.messaging, self.subscriptions = wiring.messaging, administration.subscriptions
+        self.manager = wiring.messaging.inspected
+        self.roles = wiring.roles if roles is None else checked_roles(roles, has_broker=True)
+        self.consumers = self.subscriptions.run_by(self.roles)
+        self.comparison = StoredWorkComparison(administration, self.roles)
+        self._asks_broker = True
+        self._lag: Sequence[ConsumerLag] = ()
+        segments = [one for one in administration.tables() if one.info[DDL] == "id_segment_ddl"]
+        self.database = DatabaseChecks(
+            wiring.store,
+            tables=[*wiring.tables(self.roles), *self.subscriptions.tables(self.roles), *segments],
+            roles=self.roles,
+            config=wiring.relay_config,
+            long_transaction=long_transaction,
+            writer=wiring.engine,
+        )
+
+    def run(self, skip: Collection[str]) -> list[CheckResult]:
+        """Return a result for every check."""
+        self._asks_broker = isinstance(skip, str) or "broker" not in skip  # a str is rejected below
+        checks: dict[str, Check] = {
+            "dead-letters": self._dead_letters,
+            "aggregates": self._aggregates,
+            "settings": self._settings,
+            "broker": functools.partial(self._from_broker, "broker"),
+            "topics": functools.partial(self._from_broker, "topics"),
+            "size-limits": self._size_limits,
+            "decoding": self._decoding,
+            "cdc": self._cdc,
+            "subscribers": self._subscribers,
+            "deliveries": self._deliveries,
+            "timers": self._timers,
+            "consumer-lag": self._consumer_lag,
+        }
+        if not self._asks_broker:
+            skip = [*skip, "topics", "consumer-lag"]
+        return [
+            LagResult(check=one.check, findings=one.findings, topics=self._lag)
+            if one.check == "consumer-lag" and self._lag
+            else one
+            for one in self.database.run_with(checks, skip)
+        ]
+
+    def _dead_letters(self) -> Iterator[Problem]:
+        yield from self.database.read(row_checks.dead_letter_problems, self.database.store.table)
+        queue = self.administration.dead_letters()
+        if queue is None or not self._asks_broker or not self.consumers:
+            return
+        self._skip_if_broker_is_down()
+        if getattr(self.manager, "diagnoses_dead_letters", False):
+            yield from self._from_broker("dead-letters")
+            return
+        try:
+            letters = queue.search(limit=_MAX_COUNTED_LETTERS)
+        except PragmaticError as error:  # a consumer needs no permission or setting to read them
+            reason = f"cannot read the dead letters of group {queue.group}: {error}"
+            raise CheckSkippedError(reason) from error
+        if letters:
+            first, count = letters[0], row_checks.counted(len(letters), "dead letter")
+            more = " or more" if len(letters) == _MAX_COUNTED_LETTERS else ""
+            yield warning(
+                f"group {queue.group} has {count}{more}, such as {first.id}: {first.error}",
+                "see the cause with `pragmatic-ddd dead-letters list`, then redrive or discard",
+            )
+
+    def _aggregates(self) -> Iterator[Problem]:
+        metadata = self.wiring.metadata
+        mapped: list[Mapper[Any] | None] = [
+            sa.inspect(cls, raiseerr=False) for cls in dict.fromkeys(_subclasses(AggregateRoot))
+        ]
+        mappers = [
+            mapper
+            for mapper in mapped
+            if mapper is not None
+            and any(getattr(table, "metadata", None) is metadata for table in mapper.tables)
+        ]
+        if not mappers:
+            raise CheckSkippedError("no aggregate is mapped to a table in metadata")
+        for mapper in mappers:
+            is_inherited = mapper.inherits in mappers and not mapper.concrete
+            if mapper.version_id_col is None and not is_inherited:
+                name = mapper.class_.__qualname__
+                yield warning(
+                    f"aggregate {name} has no version, so its events keep their commit order only "
+                    "if each transaction updates, deletes or locks its row",
+                    f"add Versioned to the bases of {name}, or set its mapper's version_id_col, "
+                    "and add the column in a migration",
+                )
+
+    def _settings(self) -> Iterator[Problem]:
+        settings, events = self.wiring.settings, self.messaging.events
+        recorder = KeyRecorder(settings)
+        for config in (OutboxRelayConfig, EagerPoolConfig, InboxConfig, ConsumerConfig):
+            config.bind(recorder)
+        for other in (LocalEventManagerConfig, DurableConfig, self.messaging.config):
+            if other is not None and hasattr(other, "bind"):
+                with contextlib.suppress(ConfigurationError):  # its address may be an argument
+                    other.bind(recorder)
+        with contextlib.suppress(ConfigurationError):  # the check cdc reports it
+            self.wiring.connector().settings.bind(recorder)
+        names = [
+            "default",
+            *(one.event_type for one in events),
+            *(f"subscriber.{one.name}" for one in self.subscriptions.declared),
+        ]
+        valid = {*recorder.asked, *(f"event.topic.{name}" for name in names)}
+        serializer = self.messaging.serializer
+        if isinstance(serializer, IEventTypeCatalogue):  # an alias may have its own topic
+            keys = map(str, keys_of(settings))
+            valid.update(key for key in keys if serializer.knows(key.removeprefix("event.topic.")))
+        for one in java_topic_keys(settings, events):
+            valid.add(one.key)
+            if not one.is_replaced:
+                yield warning(one.problem, one.fix)
+        yield from unknown_settings(settings, valid)
+
+    def _subscribers(self) -> Iterator[Problem]:
+        if self.consumers and offers(self.manager, IDiagnosesConsumer):
+            for found in self.manager.diagnose_consumer():
+                yield Problem(found.problem, found.fix, found.severity)
+        yield from (Problem(*one) for one in self.subscriptions.format_problems(self.roles))
+        yield from (warning(*one) for one in java_warnings(self.messaging.formats, self.consumers))
+        yield from (warning(*problem) for problem in self.subscriptions.saga_warnings(self.roles))
+        for problem, fix in dependency_warnings(self.consumers, self.subscriptions.declared):
+            yield warning(problem, fix)
+        if (durable := self.subscriptions.durable) is None:
+            yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
+        else:
+            yield from self._pool_problems(durable.tables.deliveries)
+        yield from inbox_problems(self.subscriptions.inbox_uses(self.roles), self.database)
+        if (jobs := self.subscriptions.jobs) is not None:
+            yield from (warning(*found) for found in jobs.warnings(asks_broker=self._asks_broker))
+        yield from self._shared_services()
+        yield from self._read_models()
+
+    def _read_models(self) -> Iterator[Problem]:
+        models = list(self.subscriptions.read_models().values()) if self.consumers else []
+        if not models:
+            return
+        for problem, fix in self.subscriptions.read_model_warnings(self.roles):
+            yield warning(problem, fix)
+        for model in models:
+            if missing := self.database.read(model.missing_columns):
+                problem = f"the database lacks {', '.join(missing)} of read model {model.name}"
+                yield Problem(problem, "apply your migrations")
+        model = models[0]  # they all have the same history
+        if self.database.read(lambda connection: [has_tables([model.archive], connection)])[0]:
+            with contextlib.closing(long_transactions(self.wiring.store.engine, model)) as scans:
+                history = scans.read(functools.partial(read_history, model))
+            if unknown := unknown_events_problem(model, history):
+                yield warning(*unknown)
+
+    def _shared_services(self) -> list[Problem]:
+        context = self.subscriptions.context
+        if context.container is None or not self.consumers:
+            return []
+        if self.subscriptions.durable is None:  # otherwise, the pool check has created the services
+            for subscription in self.consumers:
+                with contextlib.suppress(PragmaticError):  # one may be registered at the start
+                    context.stages(subscription, is_durable=False)
+        check = SingletonCheck.of(context.container)
+        cause, _, advice = SINGLETON_PROBLEM.partition(": ")
+        rejected = sorted(
+            str(getattr(service, "__qualname__", service)) for service in check.rejected
+        )
+        return [
+            *(Problem(f"service {name} {cause}", advice) for name in rejected),
+            *(warning(problem, fix) for problem, fix in sorted(check.warnings.items())),
+        ]
+
+    def _pool_problems(self, deliveries: sa.Table) -> Iterator[Problem]:
+        handlers = DurableHandlers(
+            context=self.subscriptions.context,
+            engine=self.wiring.engine,
+            table=deliveries,
+            complete=lambda *_: None,
+        )
+        try:
+            handlers.build(self.consumers)  # finds the handlers that use a session, and runs none
+        except PragmaticError as error:
+            fix = "fix that error, unless the service is registered only when the process starts"
+            yield warning(f"cannot compare the pool with the concurrency: {error}", fix)
+        else:
+            if problem := handlers.slots.problem():
+                yield warning(*problem)
+
+    def _deliveries(self) -> Iterator[Problem]:
+        read = self.database.read_if_permitted
+        with contextlib.suppress(CheckSkippedError):  # the start skips it too
+            yield from read(move_problems, self.subscriptions)
+        mismatches = read(self.comparison.subscribers)
+        yield from map(_as_problem, mismatches)
+        with contextlib.suppress(CheckSkippedError):  # a service without sagas needs no grant
+            yield from map(_as_problem, read(self.comparison.sagas))
+        durable = self.subscriptions.durable
+        if durable is not None and durable.group:
+            reported = {mismatch.subscription for mismatch in mismatches if mismatch.subscription}
+            find = functools.partial(delivery_checks.delivery_problems, reported=reported)
+            yield from read(find, durable.tables, durable.group)
+
+    def _timers(self) -> Iterator[Problem]:
+        read = self.database.read_if_permitted
+        yield from map(_as_problem, read(self.comparison.timers))
+        if (durable := self.subscriptions.durable) is not None:
+            yield from read(timer_checks.overdue_timers, durable.timers)
+            for recurring in durable.recurring.values():
+                yield from (warning(problem, fix) for problem, fix in recurring.warnings())
+
+    def _consumer_lag(self) -> list[Problem]:
+        manager, group = self.manager, self.messaging.group
+        if not (self.consumers and group):
+            raise CheckSkippedError("no subscriber runs in a consumer group")
+        if not offers(manager, IReportsLag):
+            raise CheckSkippedError(f"{type(manager).__name__} does not report it")
+        self._skip_if_broker_is_down()
+        try:
+            topics = self.subscriptions.topics(self.roles, published=False)
+            self._lag, problems = measure_lag(lambda: manager.consumer_lag(topics), group)
+        except Exception as error:  # a custom event manager may raise anything
+            if any(one.check == "topics" for one in self._broker_findings or ()):
+                raise CheckSkippedError("cannot read the lag: see topics") from error
+            cause = without_passwords(describe_error(error))
+            fix = "fix the cause of that error, or pass --skip consumer-lag"
+            return [warning(f"cannot read the lag of group {group}: {cause}", fix)]
+        if not self._lag:
+            raise CheckSkippedError(f"the broker does not report it for group {group}")
+        return problems
+
+    def _cdc(self) -> Iterator[Problem]:
+        store = self.database.store
+        reason = database_problem(store) or broker_problem(self.manager)
+        if reason and store.mode is OutboxMode.RELAY:
+            raise CheckSkippedError("change data capture is not in use")
+        try:
+            connector = self.wiring.connector()
+        except ConfigurationError as error:
+            for text in error.problems if is_in_use(store, self.wiring.settings) else ():
+                problem, _, fix = text.partition(": ") if reason else (text, "", "correct it")
+                yield Problem(problem, fix)
+            return
+        if connector.is_in_use and not self._asks_broker:
+            raise CheckSkippedError("the broker is skipped on request")
+        for one in connector.diagnose():
+            yield Problem(one.problem, one.fix, one.severity)
+
+    @functools.cached_property
+    def _broker_findings(self) -> Sequence[Finding] | None:
+        manager = self.messaging.administrator(consumes=bool(self.consumers))
+        if not offers(manager, IDiagnoses):
+            return None
+        try:
+            topics = self.subscriptions.topics(self.roles, published=True)
+        except PragmaticError as error:
+            fix = "give every event a valid topic"
+            unrouted = Finding(check="topics", severity=Severity.ERROR, problem=str(error), fix=fix)
+            return [unrouted, *manager.diagnose([])]
+        findings = manager.diagnose(topics)
+        return list(map(_with_command, findings) if offers(manager, ICreatesTopics) else findings)
+
+    def _from_broker(self, check: str) -> Iterator[Problem]:
+        findings = self._broker_findings
+        if findings is None:
+            owner = type(self.manager).__name__ if self.messaging.is_custom else "the application"
+            raise CheckSkippedError(f"{owner} has no broker to check")
+        for one in findings:
+            if check == (one.check if one.check in CHECKS else "broker"):
+                yield Problem(one.problem, one.fix, one.severity)
+        if check != "broker":
+            self._skip_if_broker_is_down()
+
+    def _skip_if_broker_is_down(self) -> None:
+        findings = self._broker_findings or ()
+        if any((one.check, one.severity) == ("broker", Severity.ERROR) for one in findings):
+            raise CheckSkippedError("cannot ask the broker: see broker")
+
+    def _size_limits(self) -> Iterator[Problem]:
+        skipped = None
+        try:
+            if self._asks_broker and self._broker_findings is not None:
+                yield from self._from_broker("size-limits")
+        except CheckSkippedError as error:
+            skipped = error
+        largest = self.wiring.outbox.encoding.largest_payload_bytes
+        yield from self.database.read(_packet_problems, largest)
+        if limit := self.messaging.size_limit:
+            table = self.database.store.table
+            yield from self.database.read(row_checks.oversized_rows, table, *limit)
+        if skipped is not None:
+            raise skipped
+
+    def _decoding(self) -> Iterator[Problem]:
+        decode, durable = self.wiring.outbox.encoding.decode, self.subscriptions.durable
+        check = DecodingCheck(self.database, decode, durable, self.comparison, self.on_progress)
+        return check.problems()
+
+
+def _as_problem(mismatch: Mismatch) -> Problem:
+    return Problem(mismatch.problem, mismatch.fix, mismatch.severity)
+
+
+def _with_command(finding: Finding) -> Finding:
+    """Name the command that creates a missing topic or group, before the broker's own tool."""
+    if finding.check != "topics" or "does not exist" not in finding.problem:
+        return finding
+    fix = f"run `pragmatic-ddd topics create`; alternatively: {finding.fix}"
+    return attrs.evolve(finding, fix=fix)
+
+
+def _subclasses(cls: type) -> Iterator[type]:
+    subclasses: list[type] = cls.__subclasses__()
+    for one in subclasses:
+        yield one
+        yield from _subclasses(one)
+
+
+def _packet_problems(largest_payload_bytes: int, connection: sa.Connection) -> Iterator[Problem]:
+    packet = limits_of(connection).max_packet_bytes
+    if packet is not None and packet <= largest_payload_bytes:
+        enough = (2 * largest_payload_bytes // _MIB + 1) * _MIB  # escaping can double a payload
+        yield warning(
+            f"max_allowed_packet is {packet} bytes, but events may have {largest_payload_bytes}, "
+            "so the commit of a large event fails",
+            f"set max_allowed_packet to {enough} on the server, or lower largest_payload_bytes",
+        )

@@ -1,0 +1,52 @@
+"""Rejects the release from before a rename or move, at its start and in ``doctor``."""
+
+import contextlib
+import logging
+from collections.abc import Iterator
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.diagnosis import Problem
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
+from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.errors import is_permission_error, is_read_only
+from pragmatic_ddd_sqlalchemy.operations.moving.records import MoveRecords
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+
+_logger = logging.getLogger(__name__)
+
+
+def check_not_moved(subscriptions: Subscriptions, transactions: ITransactions) -> None:
+    """Wait for a running move, and raise ``ConfigurationError`` for the code from before it."""
+    setup = subscriptions.durable
+    if setup is None or setup.group is None or not subscriptions.declared:
+        return
+    groups = [setup.group]
+    tables = setup.tables
+    with _if_permitted():
+        transactions.write(lambda connection: MoveRecords(connection, tables).lock_groups(groups))
+    with _if_permitted():
+        problems = transactions.read(lambda connection: move_problems(subscriptions, connection))
+        if problems:
+            raise ConfigurationError([f"{found.problem}: {found.fix}" for found in problems])
+
+
+def move_problems(subscriptions: Subscriptions, connection: sa.Connection) -> list[Problem]:
+    """Return why ``check_not_moved`` would fail. It takes no lock."""
+    setup = subscriptions.durable
+    if setup is None or setup.group is None or not has_tables([setup.tables.timers], connection):
+        return []
+    names = {subscription.name for subscription in subscriptions.declared}
+    return MoveRecords(connection, setup.tables).start_problems(setup.group, names)
+
+
+@contextlib.contextmanager
+def _if_permitted() -> Iterator[None]:
+    """A process without roles may use a replica, or have only the grants that it exercises."""
+    try:
+        yield
+    except OutboxStoreError as error:
+        if not (is_permission_error(error) or is_read_only(error.__cause__)):
+            raise
+        _logger.debug("skipped a step of the check for moved subscribers: %s", error)

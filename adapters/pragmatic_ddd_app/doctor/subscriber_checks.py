@@ -1,0 +1,104 @@
+"""The ``subscribers`` and ``consumer-lag`` checks of ``pragmatic-ddd doctor``."""
+
+import functools
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import ILimitsDelays
+from pragmatic_ddd.application.diagnosis import Problem, counted, warning
+from pragmatic_ddd.application.events.delays import DelayLimitation
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports import ConsumerLag, Delivery, IConfigurationSource
+from pragmatic_ddd_app.declarations.subscription import Subscription
+from pragmatic_ddd_app.registry.inbox_groups import InboxUse
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CheckResult, DatabaseChecks
+
+_DELAY_KEYS = (
+    *("event.local.delay", "kafka.delay", "rabbitmq.delay", "redis.delay"),
+    *("rocketmq.default-delay-level", "rocketmq-grpc.delay"),
+)
+_MAX_AGE_SECONDS = 60
+_SAMPLE_INTERVAL_SECONDS = 0.5
+_SAMPLING_SECONDS = 5.0
+_CATCH_UP = (
+    "check that a consumer is running (`pragmatic-ddd run`), and look for a failing or slow "
+    "handler in its log; if it is only busy, raise its concurrency as the broker's guide describes"
+)
+
+
+@attrs.frozen(kw_only=True)
+class LagResult(CheckResult):
+    """The result of the ``consumer-lag`` check, with the lag of each topic."""
+
+    topics: Sequence[ConsumerLag]
+
+
+def delay_problems(
+    subscriptions: Sequence[Subscription], manager: object, settings: IConfigurationSource
+) -> Iterator[Problem]:
+    """Find the delayed subscribers that may run early."""
+    limitation = manager.delay_limitation if offers(manager, ILimitsDelays) else None
+    if not isinstance(limitation, DelayLimitation):
+        return
+    fix = limitation.fix
+    unread = [key for key in _DELAY_KEYS if key not in limitation.effect and settings.get(key)]
+    if unread:
+        fix += f"; {type(manager).__name__} does not read {' or '.join(unread)}"
+    delayed = [one.name for one in subscriptions if one.delivery is Delivery.DELAYED]
+    for problem in limitation.problems(delayed):
+        yield warning(problem, fix)
+
+
+def inbox_problems(uses: Sequence[InboxUse], database: DatabaseChecks) -> Iterator[Problem]:
+    """Find the inbox names that another group uses, and the rows that a namespace leaves behind."""
+    found: dict[Problem, None] = {}  # a watermark subscriber uses two tables
+
+    def find(use: InboxUse, connection: sa.Connection) -> None:
+        found.update(dict.fromkeys(use.problems(connection)))
+
+    def read(work: Callable[[sa.Connection], object]) -> None:
+        database.read(lambda connection: [work(connection)])
+
+    for use in uses:
+        try:
+            use.run(functools.partial(find, use), read)
+        except OutboxStoreError:
+            raise
+        except Exception as error:  # a custom session factory may raise anything
+            if use.begin is None:
+                raise
+            raise OutboxStoreError(f"{type(error).__name__}: {error}") from error
+    yield from found
+
+
+def measure_lag(
+    read: Callable[[], Sequence[ConsumerLag]], group: str
+) -> tuple[Sequence[ConsumerLag], list[Problem]]:
+    """Return the lag of each topic, and a problem for each on which the group is behind.
+
+    A lag of unknown age is sampled until it falls, because that of a busy group rises too.
+    """
+    lags, end = read(), time.monotonic() + _SAMPLING_SECONDS
+    stuck = {one.topic: one.messages for one in lags if one.messages and one.oldest_seconds is None}
+    while stuck:
+        time.sleep(_SAMPLE_INTERVAL_SECONDS)
+        lags = read()
+        stuck = {
+            one.topic: one.messages
+            for one in lags
+            if one.topic in stuck and one.messages >= stuck[one.topic]
+        }
+        if time.monotonic() >= end:
+            break
+    problems = []
+    for one in lags:
+        behind = f"group {group} is {counted(one.messages, 'message')} behind on {one.topic}"
+        if one.topic in stuck:
+            problems.append(f"{behind}, and the lag did not fall in {_SAMPLING_SECONDS:g} s")
+        elif one.messages and (one.oldest_seconds or 0) > _MAX_AGE_SECONDS:
+            problems.append(f"{behind}, and the oldest is {one.oldest_seconds:.0f} s old")
+    return lags, [warning(problem, _CATCH_UP) for problem in problems]

@@ -1,1 +1,0 @@
-"""Wires durable subscribers into an application."""

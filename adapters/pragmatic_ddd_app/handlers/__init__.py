@@ -1,0 +1,1 @@
+"""One call of a handler: its stages, its transaction and its connection."""

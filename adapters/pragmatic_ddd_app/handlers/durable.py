@@ -1,0 +1,153 @@
+"""Turns subscriptions into durable subscribers.
+
+A handler with a session marks its deliveries as DONE in that session's transaction. For any other
+handler they are marked after it has returned, as they are with a watermark or a custom inbox, which
+has a transaction of its own and drops the repetition after a crash.
+"""
+
+import datetime as dt
+import functools
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.durable.config import Retry
+from pragmatic_ddd.application.durable.subscribers import (
+    DurableHandler,
+    DurableSubscriber,
+    ThreadWorkers,
+)
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.ports import OutboxMessage, message_headers
+from pragmatic_ddd_app.declarations.read_model_effects import check_writes
+from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
+from pragmatic_ddd_app.handlers.concurrency import TaskWorkers
+from pragmatic_ddd_app.handlers.connection_slots import ConnectionSlots
+from pragmatic_ddd_app.handlers.context import HandlerContext, name_in
+from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, DeliveryTransaction, Work
+from pragmatic_ddd_app.handlers.stages import Span, no_span
+from pragmatic_ddd_app.handlers.table_ownership import TableOwnership
+from pragmatic_ddd_app.wiring.arguments import OWN_HEADERS
+from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
+from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import CONNECTION_SLOT, HandlerTransactions
+
+_PER_MESSAGE_HEADERS = OWN_HEADERS | {
+    message_headers.CORRELATION_ID,
+    message_headers.CAUSATION_ID,
+    message_headers.TRACEPARENT,
+    message_headers.TRACESTATE,
+}
+
+
+@attrs.define(kw_only=True, eq=False)
+class DurableHandlers:
+    """Builds the subscribers of one start.
+
+    Attributes:
+        context: What handlers run with.
+        engine: The application's engine.
+        table: The deliveries table.
+        complete: Marks deliveries as DONE on a connection.
+        span: Returns a context manager around a subscriber's call, for tracing.
+        default_timeout: The timeout of the handlers that have none.
+        ownership: Watches the tables of the application's read models, if it has any.
+        slots: Limits the connections of the handlers. Set by ``build``.
+    """
+
+    context: HandlerContext
+    engine: sa.Engine
+    table: sa.Table
+    complete: Callable[[sa.Connection, Deliveries], None]
+    span: Span = no_span
+    default_timeout: dt.timedelta | None = None
+    ownership: TableOwnership | None = None
+    slots: ConnectionSlots = attrs.field(init=False)
+    _with_session: dict[str, int] = attrs.field(factory=dict, init=False)
+
+    def build(self, subscriptions: Sequence[Subscription]) -> list[DurableSubscriber]:
+        """Return one subscriber for each name, or raise ``SubscriptionError``."""
+        subscribers = []
+        for name in dict.fromkeys(subscription.name for subscription in subscriptions):
+            named = [subscription for subscription in subscriptions if subscription.name == name]
+            handlers: dict[str, DurableHandler] = {}
+            for subscription in named:
+                handlers |= dict.fromkeys(
+                    sorted(subscribed_names([subscription])), self._handler(subscription)
+                )
+            in_tasks = all(subscription.runs_in_task for subscription in named)
+            subscribers.append(
+                DurableSubscriber(
+                    name=name,
+                    handlers=handlers,
+                    concurrency=named[0].options.concurrency,
+                    workers=TaskWorkers(self.context.loop) if in_tasks else ThreadWorkers(),
+                )
+            )
+        self.slots = ConnectionSlots(self.engine, self._with_session)
+        return subscribers
+
+    def _handler(self, subscription: Subscription) -> DurableHandler:
+        stages = self.context.stages(subscription, is_durable=True)
+        stages.span = self.span
+        if subscription.tables and stages.begin is None:
+            raise SubscriptionError(
+                f"read model {subscription.name!r}: take the session as a parameter, so that each "
+                "event is applied once"
+            )
+        if stages.begin is not None:
+            self._with_session[subscription.name] = subscription.options.concurrency
+            begin = functools.partial(self._begin, subscription, stages.begin)
+            if subscription.inbox == "watermark":
+                stages.inbox = self.context.built_in_inbox(stages, begin)
+            else:
+                stages.delivery_transaction = self._transaction(subscription, begin)
+        call = stages.trace
+        if self.ownership is not None:
+            call = functools.partial(self.ownership.watch, subscription.name, call)
+        return DurableHandler(
+            call=call,
+            condition=self.context.condition(subscription),
+            retry=subscription.options.retry or Retry(),
+            depends_on=tuple(subscription.depends_on),
+            batch_size=subscription.options.batch_size or 1,
+            batch_key=self._batch_key(subscription),
+            saga_key=subscription.saga.id_of if subscription.saga else None,
+            timeout=subscription.options.timeout or self.default_timeout,
+            latest_only=subscription.options.latest_only,
+        )
+
+    def _begin(self, subscription: Subscription, begin: Callable[[], Work]) -> Work:
+        work = begin()
+        session: Any = getattr(work, "session", work)
+        session.info[CONNECTION_SLOT] = self.slots.slot(subscription.name)
+        return work
+
+    def _transaction(
+        self, subscription: Subscription, begin: Callable[[], Work]
+    ) -> DeliveryTransaction:
+        inbox_name = subscription.name
+        if subscription.inbox and self.context.namespace:
+            inbox_name = name_in(self.context.namespace, inbox_name)
+        return DeliveryTransaction(
+            transactions=HandlerTransactions(begin, self.table, is_lazy=not subscription.inbox),
+            complete=self._complete_for_read_model if subscription.tables else self.complete,
+            inbox=InboxSql(self.context.inbox_table) if subscription.inbox else None,
+            inbox_name=inbox_name,
+            is_saga=subscription.saga is not None,
+        )
+
+    def _complete_for_read_model(self, connection: sa.Connection, deliveries: Deliveries) -> None:
+        """This precedes the handler's first statement."""
+        self.complete(connection, deliveries)
+        check_writes(connection)
+
+    def _batch_key(self, subscription: Subscription) -> Callable[[OutboxMessage], Hashable]:
+        """Keep tenants apart: a batch runs in the context of its first message."""
+        sees_headers = not all(parameter.is_transactional for parameter in subscription.parameters)
+        if sees_headers or self.context.middleware or subscription.middleware:
+            return lambda message: frozenset(
+                item for item in message.headers.items() if item[0] not in _PER_MESSAGE_HEADERS
+            )
+        return lambda message: tuple(map(message.headers.get, self.context.propagate))

@@ -1,0 +1,231 @@
+"""The stages through which an event reaches a handler.
+
+From the outside in::
+
+    trace ─▶ middleware ─▶ transaction ─▶ injection ─▶ the handler
+
+Event managers trace their own calls, so a non-durable subscriber starts at the middleware.
+
+They call subscribers in threads. For an ``async def``, that thread waits while the coroutine runs
+on the event loop, so order, retries and dead letters work as for a plain function.
+"""
+
+import asyncio
+import contextlib
+import copy
+import functools
+import inspect
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, TypeAlias
+
+import attrs
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd.application.durable.config import RetryLater
+from pragmatic_ddd.application.events.dispatch import reject_unfinished
+from pragmatic_ddd.application.message_context import MessageContext, current_cause, current_events
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+from pragmatic_ddd_app.declarations.read_model_effects import current_tables
+from pragmatic_ddd_app.declarations.subscription import Subscription
+from pragmatic_ddd_app.handlers.delivery_transaction import (
+    Deliveries,
+    DeliveryTransaction,
+    Events,
+    Work,
+    pool_timeout_as_outage,
+)
+from pragmatic_ddd_app.injection import Injector, Source
+from pragmatic_ddd_app.middleware import (
+    Middleware,
+    await_inside,
+    call_inside,
+    in_thread,
+    needs_loop,
+)
+from pragmatic_ddd_app.wiring.sessions import SessionFactory
+from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
+from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT
+from pragmatic_ddd_sqlalchemy.unit_of_work import OWNED_BY_HANDLER
+
+Run: TypeAlias = Callable[[Coroutine[Any, Any, Any]], Any]
+Span: TypeAlias = Callable[[str, Events], AbstractContextManager[object]]
+
+_ASYNC_SESSION = "pragmatic_ddd.async_session"  # a key in the info of its sync session
+
+
+def no_span(_subscriber: str, _events: Events) -> AbstractContextManager[object]:
+    """Trace nothing."""
+    return contextlib.nullcontext()
+
+
+@attrs.define(kw_only=True, eq=False)
+class HandlerStages:
+    """Calls one subscription's handler. Each stage calls the next. Thread-safe once built.
+
+    Attributes:
+        subscription: The handler and its options.
+        is_durable: Whether its events come from deliveries.
+        layers: The middleware of the application and of the router, outermost first.
+        propagate: The headers that new events inherit, besides the ids.
+        run_on_loop: Runs a coroutine on the event loop, while this thread waits.
+        span: Returns a context manager around a durable call.
+        injector: Provides the parameters after the event, if there are any.
+        begin: Creates the session or unit of work, if the handler takes one.
+        inbox: Calls ``injection`` in the transaction of an inbox, unless the event is a duplicate.
+        delivery_transaction: Calls it in a transaction that marks the deliveries as DONE.
+    """
+
+    subscription: Subscription
+    is_durable: bool
+    layers: Sequence[Middleware]
+    propagate: Sequence[str]
+    run_on_loop: Run
+    span: Span = no_span
+    injector: Injector | None = None
+    begin: Callable[[], Work] | None = None
+    inbox: Callable[[DomainEvent], object] | None = None
+    delivery_transaction: DeliveryTransaction | None = None
+    # Computed once, because they inspect the user's functions.
+    _is_async: bool = attrs.field(init=False)
+    _runs_in_task: bool = attrs.field(init=False)
+    _middleware_needs_loop: bool = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._is_async = self.subscription.is_async
+        self._runs_in_task = self.subscription.runs_in_task
+        self._middleware_needs_loop = self._is_async or any(map(needs_loop, self.layers))
+
+    def receive(self, event: DomainEvent) -> None:
+        """Handle an event for a non-durable subscriber."""
+        self.middleware([event], ())
+
+    def trace(self, events: Events, deliveries: Deliveries) -> bool:
+        """Handle events for a durable subscriber; see ``DurableHandler.call``."""
+        with self.span(self.subscription.name, events), pool_timeout_as_outage():
+            self.middleware(events, deliveries)
+        return self.delivery_transaction is not None
+
+    def middleware(self, events: Events, deliveries: Deliveries) -> None:
+        """Enter the middleware, with the first event as the cause of new events."""
+        next_stage = functools.partial(self._inside_middleware, events, deliveries)
+        token = current_cause.set((events[0], self.propagate))
+        events_token = current_events.set(events)
+        tables_token = current_tables.set(self.subscription.tables)
+        try:
+            if not self.layers:
+                next_stage()
+                return
+            context = MessageContext.of(events[0], self.subscription.name)
+            if self._middleware_needs_loop:
+                spawn = greenlet_spawn if self._runs_in_task else in_thread
+                self.run_on_loop(await_inside(self.layers, context, lambda: spawn(next_stage)))
+            else:
+                call_inside(self.layers, context, next_stage)
+        finally:
+            current_tables.reset(tables_token)
+            current_events.reset(events_token)
+            current_cause.reset(token)
+
+    def transaction(self, events: Events, deliveries: Deliveries) -> None:
+        """Open the transaction that the handler needs, if any, and commit it afterwards."""
+        if self.delivery_transaction is not None:
+            self._use_session(self.delivery_transaction.run, events, deliveries, self.injection)
+        elif self.inbox is not None:
+            self._check_result(self.inbox(events[0]))
+        elif self.begin is not None:
+            self._use_session(self._in_plain_transaction, self.begin, events)
+        else:
+            self._check_result(self.injection(events, None))
+
+    def injection(self, events: Events, work: Any) -> object:  # noqa: ANN401  # a custom inbox's
+        """Call the handler with its arguments, and return its result."""
+        subscription = self.subscription
+        argument: Any = events[0] if subscription.options.batch_size is None else list(events)
+        if self.injector is None:
+            return finished(self._enter(subscription.handler, argument), self.run)
+        if self.begin is None:
+            values = {Source.CUSTOM_INBOX: work} if subscription.has_custom_inbox else {}
+            return finished(self._enter(self.injector.call, argument, values), self.run)
+        result = self._enter(self.injector.call, argument, values_of(work))
+        if self._is_async:  # the transaction already runs on the loop
+            result = await_only(result)
+        if self.is_durable:
+            self._check_result(result)
+        return result
+
+    def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:  # noqa: ANN401  # the coroutine's
+        """Run a coroutine from a stage inside the middleware, which may be on the loop already."""
+        if self.layers and self._runs_in_task:
+            return await_only(coroutine)
+        return self.run_on_loop(coroutine)
+
+    def _inside_middleware(self, events: Events, deliveries: Deliveries) -> None:
+        """Show middleware a timeout or a skip, not the lost connection that results from it."""
+        try:
+            self.transaction(events, deliveries)
+        except (Exception, asyncio.CancelledError) as error:
+            call = current_call.get()
+            if call is None or call.interruption is None:
+                raise
+            raise copy.copy(call.interruption) from error  # the worker raises the original
+
+    def _enter(self, function: Callable[..., object], *arguments: object) -> Any:  # noqa: ANN401
+        """Call the handler, so that a timeout can show where it is."""
+        call = current_call.get()
+        if call is None or not self.is_durable:
+            return function(*arguments)
+        call.enter_handler()
+        call.stack.follow_thread(self.subscription.handler)
+        result = function(*arguments)
+        call.stack.follow_result(result)
+        return result
+
+    def _use_session(self, function: Callable[..., None], *arguments: object) -> None:
+        """Call a function where the connections of the handler's session can be used."""
+        if self._is_async:
+            self.run(greenlet_spawn(function, *arguments))
+        else:
+            function(*arguments)
+
+    def _in_plain_transaction(self, begin: Callable[[], Work], events: Events) -> None:
+        """Commit what the handler has not committed itself."""
+        with begin() as work:
+            self._check_result(self.injection(events, work))
+            # The session stays usable after its unit of work has ended.
+            (work if isinstance(work, Session) or not work.has_ended else work.session).commit()
+
+    def _check_result(self, result: object) -> None:
+        if self.is_durable and isinstance(result, RetryLater):  # it would count as a success
+            raise TypeError("the handler returned RetryLater: raise it instead")
+        reject_unfinished(result)
+
+
+def finished(result: object, run: Run) -> object:
+    """Return a function's result, after running it if it is a coroutine."""
+    return run(result) if inspect.iscoroutine(result) else result
+
+
+def begin_work(new_session: SessionFactory, *, as_unit: bool, allow_commit: bool = False) -> Any:  # noqa: ANN401
+    """Return a handler's sync session, or a unit of work around it."""
+    session = new_session()
+    session.info[OWNED_BY_HANDLER] = True
+    if allow_commit:
+        session.info[ALLOW_COMMIT] = True
+    if isinstance(session, AsyncSession):
+        session.info[_ASYNC_SESSION] = session
+        session = session.sync_session
+    return SqlAlchemyUnitOfWork(session) if as_unit else session
+
+
+def values_of(work: Work) -> dict[Source, object]:
+    """Return the session and the unit of work in the form that the handler uses."""
+    if isinstance(work, Session):
+        return {Source.SESSION: work.info.get(_ASYNC_SESSION, work)}
+    if (session := work.session.info.get(_ASYNC_SESSION)) is None:
+        return {Source.SESSION: work.session, Source.UNIT_OF_WORK: work}
+    return {Source.SESSION: session, Source.UNIT_OF_WORK: AsyncUnitOfWork(session, work=work)}

@@ -1,0 +1,1 @@
+"""Collects an application's declarations, and checks them against each other."""

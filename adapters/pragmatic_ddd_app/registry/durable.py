@@ -1,0 +1,182 @@
+"""What ``durable=True`` adds to an application before it starts."""
+
+import datetime as dt
+from collections.abc import Collection, Sequence
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import IStoresMessages
+from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, SubscriptionError
+from pragmatic_ddd.ports import Delivery
+from pragmatic_ddd.ports.deliveries import Registration
+from pragmatic_ddd_app.declarations.recurring import EventSource, Missed, RecurringEvent
+from pragmatic_ddd_app.declarations.sagas import SagaDeclaration
+from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
+from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.tables import rate_limit_table
+from pragmatic_ddd_sqlalchemy.rows import checked_text
+from pragmatic_ddd_sqlalchemy.sagas.handler import SagaHandler
+from pragmatic_ddd_sqlalchemy.timers.firing import TimerFiring
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+from pragmatic_ddd_sqlalchemy.timers.timeout_holds import TimeoutHolds
+
+
+class DurableSetup:
+    """The tables, the settings and the group.
+
+    Attributes:
+        group: The consumer group; without a broker, the outbox table's name. It is ``None`` in a
+            process that has a broker and only publishes.
+        timers: The timers and saga instances of the outbox.
+        recurring: The recurring events by name.
+    """
+
+    def __init__(self, wiring: Wiring, timers: TimerRows) -> None:
+        self.timers = timers
+        self.tables = timers.tables
+        self._wiring = wiring
+        self.recurring: dict[str, RecurringEvent] = {}
+        self._sagas: dict[str, SagaHandler] = {}
+        messaging = wiring.messaging
+        self._messaging = messaging
+        if messaging.is_custom and not offers(messaging.inspected, IStoresMessages):
+            problem = (
+                f"durable=True does not support {type(messaging.inspected).__name__}: omit "
+                "event_manager, or pass a subclass of BrokerEventManager"
+            )
+            raise ConfigurationError([problem])
+        self.config = DurableConfig.bind(wiring.settings)
+        self.group: str | None = wiring.store.table.name
+        if offers(messaging.inspected, IStoresMessages):
+            self.group = messaging.inspected.intake_group
+        if self.group is not None and (invalid := _key_problem("group", self.group)):
+            raise ConfigurationError([invalid])
+
+    @property
+    def event_names(self) -> dict[str, tuple[str, ...]]:
+        """For each name and alias of the application's events, all names of that event."""
+        all_names = [(event.event_type, *event.event_aliases) for event in self._messaging.events]
+        return {name: names for names in all_names for name in names}
+
+    def define_rate_limit_table(self) -> sa.Table:
+        """Return that table. The first call adds it to the application's metadata."""
+        return rate_limit_table(self._wiring.metadata, self._wiring.store.table.schema)
+
+    def check(self, new: Subscription, declared: Sequence[Subscription]) -> None:
+        """Raise ``SubscriptionError`` if a subscriber cannot be durable."""
+        problem = _key_problem("the name", new.name)
+        for name in ("concurrency", "ordered", "rate_limit"):
+            values = {
+                getattr(subscription.options, name)
+                for subscription in declared
+                if subscription.name == new.name
+            }
+            if values - {getattr(new.options, name)}:
+                problem = f"handlers with one name share their queues: give them the same {name}"
+        if new.delivery is Delivery.DELAYED and not self._delay(new):
+            problem = "with durable=True, replace delivery=DELAYED with delay=timedelta(...)"
+        if any(
+            subscription.name == new.name and subscription.saga is not new.saga
+            for subscription in declared
+        ):
+            problem = "a saga shares its name with no other saga or subscriber: declare it once"
+        if problem:
+            raise SubscriptionError(f"subscriber {new.name!r}: {problem}")
+
+    def saga_subscriptions(self, declared: SagaDeclaration) -> list[Subscription]:
+        """Return the subscriptions of a saga, or raise ``SubscriptionError``."""
+        declared.check_mapping()
+        events = self._messaging.events
+        wiring = self._wiring
+        handler = SagaHandler(
+            saga=declared.saga,
+            steps={event.event_type: step for event, step in declared.steps(events).items()},
+            timers=self.timers,
+            decode=wiring.outbox.encoding.decode,
+            start_timeout=self.config.saga_start_timeout,
+            metrics=self._messaging.metrics,
+        )
+        found = list(declared.subscriptions(handler, events, is_async=bool(wiring.async_engine)))
+        for subscription in found:
+            subscription.check()
+        self.timers.timeouts.setdefault(declared.saga.aggregate_name, handler.steps)
+        self._sagas.setdefault(declared.saga.aggregate_name, handler)
+        return found
+
+    def add_recurring(
+        self, name: str, cron: str, timezone: str, event: EventSource, missed: Missed
+    ) -> None:
+        """See ``Application.recurring``."""
+        # No request is in progress, from which the application's function could take headers.
+        encoding = attrs.evolve(self._wiring.outbox.encoding, headers=dict)
+        new = RecurringEvent(
+            name=name,
+            cron=cron,
+            timezone=timezone,
+            event=event,
+            missed=missed,
+            encoding=encoding,
+            source=self._messaging.source,
+        )
+        if self.recurring.setdefault(name, new) is not new:
+            raise ConfigurationError([f"recurring event {name!r} is declared twice: rename one"])
+
+    def register_recurring(self, connection: sa.Connection) -> None:
+        """Create or update the timers of the recurring events."""
+        for name in sorted(self.recurring):
+            self.recurring[name].register(self.timers, connection)
+
+    def firing(
+        self,
+        roles: Collection[str],
+        deliveries: SqlAlchemyDeliveryStore | None,
+        excluded: Collection[str] = (),
+    ) -> TimerFiring:
+        """Return what these roles fire: a relay the events, and a consumer its sagas' timers."""
+        firing = TimerFiring(timers=self.timers, decode=self._wiring.outbox.encoding.decode)
+        if "relay" in roles:
+            firing.event_types = list(self.event_names)
+            firing.recurring = {
+                recurring_event.key_in(self.timers): recurring_event
+                for recurring_event in self.recurring.values()
+            }
+        if "consume" in roles and deliveries is not None:
+            sagas = {name: saga for name, saga in self._sagas.items() if name not in excluded}
+            firing.sagas = list(sagas)
+            firing.deliveries = deliveries
+            firing.holds = TimeoutHolds(
+                timers=self.timers, group=deliveries.group, sagas=sagas, decode=firing.decode
+            )
+        return firing
+
+    def registrations(self, subscriptions: Sequence[Subscription]) -> list[Registration]:
+        """Return the rows of the subscriptions table."""
+        return [
+            Registration(
+                subscriber=subscription.name,
+                event_type=name,
+                delay=self._delay(subscription),
+                is_ordered=subscription.options.ordered,
+                depends_on=tuple(subscription.depends_on),
+            )
+            for subscription in subscriptions
+            for name in sorted(subscribed_names([subscription]))
+        ]
+
+    def _delay(self, subscription: Subscription) -> dt.timedelta:
+        delay = subscription.options.delay
+        if delay is None and subscription.delivery is Delivery.DELAYED:
+            delay = getattr(self._messaging.config, "delay", None)
+        return delay if isinstance(delay, dt.timedelta) else dt.timedelta()
+
+
+def _key_problem(name: str, value: str) -> str | None:
+    try:
+        checked_text(name, value)
+    except OutboxStoreError as error:
+        return str(error)
+    return None

@@ -1,0 +1,131 @@
+"""Finds the uses of ``formats`` that would lose, repeat or misdeliver events."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from pragmatic_ddd.application.events.formats import TopicFormat
+from pragmatic_ddd.application.inbox import OnceSubscriber
+from pragmatic_ddd.ports import Delivery
+from pragmatic_ddd_app.declarations.subscription import Subscription
+from pragmatic_ddd_orjson.java_format import JavaFormat
+
+
+def subscriber_problem(
+    one: Subscription,
+    peers: Sequence[Subscription],
+    topics: Sequence[str],
+    formats: Mapping[str, TopicFormat],
+    *,
+    is_durable: bool,
+) -> str | None:
+    """Return why a subscriber cannot receive foreign messages. ``peers`` handle the same event."""
+    for topic, format_ in formats.items():
+        if isinstance(format_, JavaFormat) and (
+            problem := _copies_problem(one, peers, format_, is_durable=is_durable)
+        ):
+            return problem
+        if topic in topics and one.inbox == "watermark":
+            return f"foreign messages on {topic} have no sequence position: use inbox=True"
+        if topic in topics and one.delivery is Delivery.DELAYED and not is_durable:
+            return (
+                f"a delayed copy could reach the other consumers of {topic}: pass "
+                "Application(durable=True), and use delay="
+            )
+    return None
+
+
+def _copies_problem(
+    one: Subscription, peers: Sequence[Subscription], java: JavaFormat, *, is_durable: bool
+) -> str | None:
+    deduplicates = is_durable or one.inbox or isinstance(one.handler, OnceSubscriber)
+    for event in (each for each in one.event_types if each in java.java_names):
+        names = java.receive_as.get(event)
+        if names is None and not deduplicates:
+            return (
+                f"{event.__name__} is sent once per Java subscriber: pass "
+                "Application(durable=True) or inbox=True"
+            )
+        if names is None:
+            continue
+        if one.name in names and one.depends_on:
+            return (
+                f"it would handle both its own copy of {event.__name__} and its predecessor's: "
+                "remove it from receive_as, and declare its condition and delay here"
+            )
+        if len(_predecessors(one, peers).intersection(names)) > 1:
+            return (
+                f"its predecessors get separate copies of {event.__name__}, so it could run "
+                "between them: depend on one, or list only one name in receive_as"
+            )
+        if one.name not in names and not one.depends_on:
+            return (
+                f"receive_as delivers {event.__name__} only to {', '.join(names)}: register this "
+                "name in Java and add it, or use depends_on"
+            )
+    return None
+
+
+def _predecessors(one: Subscription, peers: Sequence[Subscription]) -> set[str]:
+    """Return the names that a subscriber depends on, directly or not."""
+    names = set(one.depends_on)
+    while more := {it for peer in peers if peer.name in names for it in peer.depends_on} - names:
+        names |= more
+    return names
+
+
+def java_warnings(
+    formats: Mapping[str, TopicFormat], subscriptions: Sequence[Subscription]
+) -> Iterator[tuple[str, str]]:
+    """Yield a problem and its fix for each way to get Java's copies out of order or not at all."""
+    for topic, java in formats.items():
+        if not (isinstance(java, JavaFormat) and subscriptions):
+            continue
+        yield from _unmatched_names(java, subscriptions)
+        for one in subscriptions:
+            if one.options.ordered and java.send_to.keys() & one.event_types:
+                yield (
+                    (
+                        f"subscriber {one.name!r} receives this service's events through the Java "
+                        f"topic {topic}, which can reorder them"
+                    ),
+                    "raise a separate event for Java; a durable subscriber can set ordered=False",
+                )
+
+
+def _unmatched_names(
+    java: JavaFormat, subscriptions: Sequence[Subscription]
+) -> Iterator[tuple[str, str]]:
+    for event, names in java.receive_as.items():
+        declared = {one.name for one in subscriptions if event in one.event_types}
+        for name in names:
+            listed = f"receive_as lists {name!r} for {event.__name__}"
+            if name not in declared:
+                yield f"{listed}, but no subscriber handles its copies", "declare it, or remove it"
+            elif name not in java.send_to.get(event, names):
+                fix = "add it to send_to and register it in Java, unless it has a Java predecessor"
+                yield f"{listed}, but this service sends it no copy", fix
+
+
+def topic_problems(
+    formats: Mapping[str, TopicFormat], used: Collection[str]
+) -> Iterator[tuple[str, str]]:
+    """Yield a problem and its fix for each format whose topic is probably misspelled."""
+    for topic in sorted(formats.keys() - set(used)):
+        yield (
+            f"formats names the topic {topic!r}, but the service uses only {', '.join(used)}",
+            f"correct the name, pass topic={topic!r} to a subscriber, or route an event to it",
+        )
+
+
+def unread_problems(
+    formats: Mapping[str, TopicFormat],
+    subscriptions: Sequence[Subscription],
+    consumed: Collection[str],
+) -> Iterator[tuple[str, str]]:
+    """Yield a problem and its fix for each subscribed Java event whose topic is not consumed."""
+    java = {topic: one for topic, one in formats.items() if isinstance(one, JavaFormat)}
+    for one in subscriptions:
+        for event in one.event_types:
+            topics = [topic for topic, format_ in java.items() if event in format_.java_names]
+            if topics and not set(topics).intersection(consumed):
+                problem = f"subscriber {one.name!r} would never receive Java's {event.__name__}"
+                yield problem, f"pass topic={topics[0]!r} to it"

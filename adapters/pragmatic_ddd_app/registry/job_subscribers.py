@@ -1,0 +1,147 @@
+"""Keeps a job from being dropped, as an event without a subscription would be."""
+
+import logging
+import threading
+from collections.abc import Collection, Iterator, Sequence
+from typing import Protocol
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import IReportsStartPositions
+from pragmatic_ddd.domain import Job
+from pragmatic_ddd.errors import PragmaticError, SubscriptionError
+from pragmatic_ddd_app.declarations.subscription import Subscription
+from pragmatic_ddd_app.registry.durable import DurableSetup
+from pragmatic_ddd_app.wiring.messaging import Messaging
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
+from pragmatic_ddd_sqlalchemy.errors import translated
+
+_logger = logging.getLogger(__name__)
+
+_DECLARE = (
+    "annotate the first parameter of a subscriber with {name}, and pass its router to "
+    "Application(routers=[...]), also in a process that only enqueues"
+)
+_START_FIRST = (
+    "start a consumer before you enqueue jobs, and keep the default of kafka.auto-offset-reset or "
+    "redis.new-group-starts-at"
+)
+
+
+class _ISubscriptions(Protocol):
+    """What jobs need of the application's ``Subscriptions``, which owns ``JobSubscribers``."""
+
+    @property
+    def declared(self) -> Sequence[Subscription]: ...
+
+    def topics_of(self, subscription: Subscription, /) -> Collection[str]: ...
+
+
+class JobSubscribers:
+    """The subscribers of an application's jobs; see ``IJobSubscribers``. Thread-safe.
+
+    Attributes:
+        classes: The application's jobs by name.
+        group: The consumer group in which the subscribers are registered.
+    """
+
+    def __init__(
+        self, subscriptions: _ISubscriptions, setup: DurableSetup, messaging: Messaging
+    ) -> None:
+        self.classes = {job.event_type: job for job in messaging.events if issubclass(job, Job)}
+        self.group = setup.group
+        self._subscriptions = subscriptions
+        self._setup = setup
+        self._messaging = messaging
+        self._lock = threading.Lock()
+        self._checked: set[str] = set()  # subscribers are never removed
+
+    def check(self, event_types: Collection[str]) -> None:
+        for name in event_types:
+            if name in self.classes and name not in self._checked:
+                self._check(self.classes[name])
+                self._checked.add(name)
+
+    def register(self, connection: sa.Connection, event_types: Collection[str]) -> None:
+        jobs = [self.classes[name] for name in event_types if name in self.classes]
+        if not jobs or self.group is None:
+            return
+        subscribers = [subscriber for job in jobs for subscriber in self._subscribers_of(job)]
+        table = self._setup.tables.subscriptions
+        # Each commit looks, because an earlier one may be rolled back, or a subscriber removed.
+        with translated(connection, table):
+            rows = SubscriptionRows(table, self.group)
+            rows.add_missing(connection, self._setup.registrations(subscribers))
+
+    def warnings(self, *, asks_broker: bool) -> Iterator[tuple[str, str]]:
+        """Yield each way in which a job could still be dropped, with its fix."""
+        for recurring in self._setup.recurring.values():
+            job = self.classes.get(recurring.event_type)
+            if job is not None and not self._subscribers_of(job):
+                problem = f"recurring job {job.event_type} has no subscriber, so it is dropped"
+                yield problem, _DECLARE.format(name=job.__qualname__)
+        if getattr(self._messaging.config, "unroutable", None) == "discard":
+            problem = (
+                "rabbitmq.unroutable is discard, so the relay of an older release drops a new kind "
+                "of job until a consumer has bound it"
+            )
+            yield problem, "set it to fail, or start a new consumer before you enqueue such a job"
+        for topic in self._topics_without_position() if asks_broker else ():
+            problem = (
+                f"group {self.group} has no position on topic {topic} yet, so it can miss the "
+                "jobs that are published before it has one"
+            )
+            yield problem, _START_FIRST
+
+    def log_warnings(self, *, asks_broker: bool) -> None:
+        """Log the ``warnings``. Call it before the consumer starts and gets a position."""
+        for problem, fix in self.warnings(asks_broker=asks_broker):
+            _logger.warning("%s: %s", problem, fix)
+
+    def _topics_without_position(self) -> Sequence[str]:
+        manager = self._messaging.inspected
+        if self.group is None or not offers(manager, IReportsStartPositions):
+            return ()
+        try:
+            topics = self._messaging.topics((name, None) for name in self.classes)
+            return manager.topics_without_position(topics)
+        except PragmaticError as error:  # the start and the other checks report its cause
+            _logger.debug("cannot read the positions of group %s: %s", self.group, error)
+            return ()
+
+    def _check(self, job: type[Job]) -> None:
+        subscribers = self._subscribers_of(job)
+        if not subscribers:
+            raise no_subscriber_error(job)
+        if self.group is None:
+            raise SubscriptionError(
+                f"job {job.event_type} needs the consumer group of its subscribers: pass "
+                "Application(group=...), also in a process that only enqueues"
+            )
+        consumed = [self._subscriptions.topics_of(subscriber) for subscriber in subscribers]
+        for topic in self._messaging.topics([(job.event_type, None)]):
+            if not any(topic in topics for topics in consumed):
+                raise SubscriptionError(
+                    f"job {job.event_type} is published to {topic}, which its subscribers do not "
+                    f"consume: remove their topic=, and set event.topic.{job.event_type} instead"
+                )
+
+    def _subscribers_of(self, job: type[Job]) -> list[Subscription]:
+        """Return the subscribers that run a job, as if they took no other event."""
+        with self._lock:  # in a process that has not started, this may add a router's subscribers
+            declared = list(self._subscriptions.declared)
+        # A read model does no work, and only its own registration loads its past events.
+        return [
+            attrs.evolve(subscription, event_types=[job])
+            for subscription in declared
+            if job in subscription.event_types
+            and not (subscription.tables or subscription.is_local)
+        ]
+
+
+def no_subscriber_error(job: type[Job]) -> SubscriptionError:
+    """Return the error for a job that no declared subscriber takes."""
+    fix = _DECLARE.format(name=job.__qualname__)
+    return SubscriptionError(f"job {job.event_type} has no subscriber: {fix}")

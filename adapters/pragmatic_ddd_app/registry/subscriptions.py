@@ -1,0 +1,365 @@
+"""All subscribers of an application, with the event loop and the inbox tables that they share."""
+
+import asyncio
+import datetime as dt
+import functools
+import logging
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+import attrs
+import punq
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import check_type, offers
+from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
+from pragmatic_ddd.application.events import BrokerEventManager, SubscriberRegistry
+from pragmatic_ddd.application.inbox import OnceSubscriber
+from pragmatic_ddd.domain import Job
+from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
+from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, ISubscriberRegistry
+from pragmatic_ddd_app.declarations.dependency_warnings import dependency_warnings
+from pragmatic_ddd_app.declarations.sagas import SagaDeclaration
+from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
+from pragmatic_ddd_app.handlers.context import HandlerContext, name_in
+from pragmatic_ddd_app.handlers.table_ownership import SHARED_TABLE_FIX, shared_tables
+from pragmatic_ddd_app.middleware import Middleware, checked_middleware
+from pragmatic_ddd_app.registry.durable import DurableSetup
+from pragmatic_ddd_app.registry.format_checks import (
+    java_warnings,
+    subscriber_problem,
+    topic_problems,
+    unread_problems,
+)
+from pragmatic_ddd_app.registry.inbox_groups import InboxUse, inbox_uses
+from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers
+from pragmatic_ddd_app.registry.read_models import (
+    check_read_models,
+    define_read_model_table,
+    read_models_of,
+)
+from pragmatic_ddd_app.wiring.arguments import checked_propagate
+from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_app.wiring.retention import InboxConfig
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table, watermark_table
+from pragmatic_ddd_sqlalchemy.connections.event_loops import LoopThread
+from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
+from pragmatic_ddd_sqlalchemy.sagas.fields import rounded_fields, unmapped_fields
+
+_logger = logging.getLogger(__name__)
+
+
+class Subscriptions:
+    """Collects subscribers, and registers them with the event manager of each start.
+
+    Attributes:
+        loop: The application's event loop. Without one, coroutines run on ``own_loop``.
+        durable: The set-up of ``durable=True``, or ``None``.
+        jobs: The subscribers of its jobs, if it is durable and has any.
+    """
+
+    def __init__(
+        self,
+        wiring: Wiring,
+        routers: Sequence[Sequence[Subscription | SagaDeclaration]],
+        *,
+        container: punq.Container | None,
+        messenger: Callable[[], IBroadcastMessenger],
+        middleware: Iterable[Middleware],
+        propagate: Iterable[str],
+    ) -> None:
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self.own_loop = LoopThread("subscribers-loop")
+        self.inbox = InboxConfig.bind(wiring.settings)
+        timers = wiring.outbox.timers
+        self.durable = None if timers is None else DurableSetup(wiring, timers)
+        if container is not None:
+            check_type("container", container, punq.Container)
+        self.context = HandlerContext(
+            sessions=wiring.session_factories,
+            loop=lambda: self.loop or self.own_loop.loop,
+            inbox_table=inbox_table(wiring.metadata),
+            watermark_table=watermark_table(wiring.metadata),
+            namespace=self.inbox.namespace,
+            existing_rows=self.inbox.existing_rows,
+            container=container,
+            messenger=messenger,
+            middleware=checked_middleware(middleware),
+            propagate=checked_propagate(propagate),
+        )
+        self._wiring, self._messaging = wiring, wiring.messaging
+        self._registered_with: IEventManager | None = None
+        self._declared: list[Subscription] = []
+        self._routers, self._taken = routers, [0] * len(routers)
+        self._take_from_routers()
+        self.jobs: JobSubscribers | None = None
+        has_jobs = any(issubclass(event, Job) for event in self._messaging.events)
+        if self.durable is not None and has_jobs:
+            self.jobs = JobSubscribers(self, self.durable, self._messaging)
+        wiring.outbox.jobs = self.jobs
+
+    @property
+    def declared(self) -> Sequence[Subscription]:
+        """All subscribers, including those that a router has gained since the last call."""
+        self._take_from_routers()
+        return self._declared
+
+    @property
+    def receives(self) -> bool:
+        """Whether the event manager consumes events, in a process that runs subscribers."""
+        return self.durable is None or (self.durable.config.receive and self._messaging.has_broker)
+
+    def add(self, declared: Subscription | SagaDeclaration) -> None:
+        """Add a subscriber or a saga, or raise ``SubscriptionError``."""
+        if isinstance(declared, SagaDeclaration):
+            self._add_saga(declared)
+            return
+        messaging = self._messaging
+        if self.durable is not None:
+            self.durable.check(declared, self._declared)
+        elif (options := declared.options.given()) and not declared.tables:
+            raise SubscriptionError(
+                f"subscriber {declared.name!r}: {options[0]} needs durable subscribers: pass "
+                "Application(durable=True), and create its tables"
+            )
+        new = declared.resolved(messaging.events, is_engine_async=self.context.sessions.is_async)
+        check_read_models(self._wiring, [*self._declared, new])
+        trial = InMemoryEventManager(messaging.serializer)  # finds duplicates and cycles
+        for one in (*self._declared, new):
+            one.register(trial, lambda _: None)
+        if self.inbox.namespace and (new.inbox or isinstance(new.handler, OnceSubscriber)):
+            name_in(self.inbox.namespace, getattr(new.handler, "subscriber", new.name))
+        self._check_topics(new)
+        if messaging.formats:
+            self._check_formats(new)
+        self._describe(messaging.inspected, [*self._declared, new])
+        self.define_tables(new)
+        self._declared.append(new)
+        takes_all = len(new.event_types) == len(messaging.events)
+        if self.durable is not None and new.saga is None and not takes_all:
+            self.durable.timers.subscribed |= dict.fromkeys(subscribed_names([new]), new.name)
+
+    def define_tables(self, declared: Subscription | SagaDeclaration) -> None:
+        """Add the tables that a subscriber's options need to the metadata."""
+        if self.durable is not None and declared.options.rate_limit is not None:
+            self.durable.define_rate_limit_table()
+        if isinstance(declared, Subscription) and declared.tables:
+            define_read_model_table(self._wiring)
+
+    def read_models(self) -> dict[str, ReadModel]:
+        """Return the read models by name, or raise ``SubscriptionError``."""
+        group = None if self.durable is None else self.durable.group
+        served_elsewhere = self.durable.config.served_elsewhere if self.durable else ()
+        return read_models_of(self._wiring, group, self.declared, served_elsewhere)
+
+    def prepare(self, manager: IEventManager, roles: Collection[str]) -> None:
+        """Name the consumed events to an event manager, and register the roles' subscribers."""
+        if problems := self.format_problems(roles):
+            raise ConfigurationError([f"{problem}: {fix}" for problem, fix in problems])
+        self._describe(manager, self.declared)
+        if self.durable is not None:  # a start that will fail must not register its subscribers
+            self._register_topics(trial := SubscriberRegistry())
+            trial.close()
+        # An event manager that was passed as an instance keeps those of a failed start.
+        if "consume" in roles and manager is not self._registered_with:
+            if self.durable is None:
+                self.context.register(self.declared, self._wiring.traced(manager))
+            elif self.receives or not self._messaging.has_broker:
+                self._register_topics(manager)
+            else:
+                _logger.warning("durable.receive is false, so new events stay on the broker")
+            self._registered_with = manager
+
+    def format_problems(self, roles: Collection[str]) -> list[tuple[str, str]]:
+        """Return each problem of ``formats`` with its fix, if all subscribers are known."""
+        formats = self._messaging.formats
+        if not (formats and self._messaging.has_broker and "consume" in roles):
+            return []
+        return [
+            *topic_problems(formats, self.topics(roles, published=True)),
+            *unread_problems(formats, self.declared, self.topics(roles, published=False)),
+        ]
+
+    def saga_warnings(self, roles: Collection[str]) -> list[tuple[str, str]]:
+        """Return each attribute that the sagas of these roles would lose or round, with its fix."""
+        sagas = [subscription.saga.saga for subscription in self.run_by(roles) if subscription.saga]
+        problems = []
+        for saga in dict.fromkeys(sagas):
+            problems += unmapped_fields(saga)
+            problems += rounded_fields(saga, self._wiring.engine.dialect)
+        return problems
+
+    def read_model_warnings(self, roles: Collection[str]) -> list[tuple[str, str]]:
+        """Return each table that a read model of these roles shares, with its fix."""
+        names = {subscription.name for subscription in self.run_by(roles) if subscription.tables}
+        return [
+            (problem, SHARED_TABLE_FIX)
+            for name in sorted(names)
+            for problem in shared_tables(name, self.declared)
+        ]
+
+    def log(self, roles: Collection[str], excluded: Collection[str]) -> None:
+        """Log what a process with these roles consumes."""
+        manager = self._messaging.inspected
+        for name in sorted(excluded):
+            _logger.info("subscriber %r is left to other workers", name)
+        for subscription in self.run_by(roles, excluded):
+            events = ", ".join(event.event_type for event in subscription.event_types)
+            origin = type(manager).__name__ if self._messaging.has_broker else "this process"
+            if isinstance(manager, BrokerEventManager):
+                origin = ", ".join(self.topics_of(subscription)) or "its own timers"
+            _logger.info("subscriber %r handles %s from %s", subscription.name, events, origin)
+        for problem, fix in java_warnings(self._messaging.formats, self.run_by(roles)):
+            _logger.warning("%s: %s", problem, fix)
+        for problem, fix in (*self.saga_warnings(roles), *self.read_model_warnings(roles)):
+            _logger.warning("%s: %s", problem, fix)
+        for problem, fix in dependency_warnings(self.run_by(roles, excluded), self.declared):
+            _logger.warning("%s: %s", problem, fix)
+        if "consume" in roles and self._messaging.group and not self.declared:
+            _logger.warning(
+                "group %s has no subscriber, so this process consumes nothing: pass its routers "
+                "as Application(routers=[...]), import the modules that use @app.subscriber, or "
+                'remove "consume" from the roles',
+                self._messaging.group,
+            )
+
+    def run_by(
+        self, roles: Collection[str], excluded: Collection[str] = ()
+    ) -> Sequence[Subscription]:
+        """Return the subscribers that a process with these roles runs."""
+        declared = self.declared if "consume" in roles else ()
+        return [subscription for subscription in declared if subscription.name not in excluded]
+
+    def tables(self, roles: Collection[str]) -> list[sa.Table]:
+        """Return the tables of inboxes and durable subscribers that these roles need."""
+        tables, durable = self.inbox_tables(roles), self.durable
+        if durable is None:
+            return tables
+        tables.append(durable.tables.timers)
+        if any(one.saga for one in self.declared):
+            tables.append(durable.tables.sagas)
+        if any(subscription.options.rate_limit for subscription in self.run_by(roles)):
+            tables.append(durable.define_rate_limit_table())
+        if durable.group is None:
+            return tables
+        if any(subscription.tables for subscription in self.declared):
+            tables.append(define_read_model_table(self._wiring))
+            archive = self._wiring.store.archive
+            if archive is not None and "consume" in roles and "relay" not in roles:  # see Wiring
+                tables.append(archive)
+        if self.run_by(roles) or (roles and not self._messaging.has_broker):
+            return [*durable.tables.of_subscribers, *tables]
+        return [durable.tables.subscriptions, *tables] if self.declared else tables
+
+    def inbox_tables(self, roles: Collection[str]) -> list[sa.Table]:
+        """Return the inbox tables that these roles need."""
+        inboxes = [one.inbox for one in self.run_by(roles)]
+        if "watermark" in inboxes:
+            return [self.context.inbox_table, self.context.watermark_table]
+        return [self.context.inbox_table] if True in inboxes else []
+
+    def inbox_uses(self, roles: Collection[str]) -> list[InboxUse]:
+        """Return the tables in which these roles record their consumer group."""
+        return inbox_uses(self.run_by(roles), self.context, self._messaging.group)
+
+    def topics(self, roles: Collection[str], *, published: bool) -> list[str]:
+        """Return the topics that these roles consume, and optionally those of all events."""
+        consumed = {topic for one in self.run_by(roles) for topic in self.topics_of(one)}
+        routes = [(one.event_type, None) for one in self._messaging.routed if published]
+        return sorted({*consumed, *self._messaging.topics(routes)})
+
+    def purge_inbox(self, older_than: dt.timedelta) -> int:
+        """Delete the old inbox rows of this namespace in batches, and return their number."""
+        inbox = SqlAlchemyInbox(self._wiring.sync_sessions, self.context.inbox_table)
+        batch = functools.partial(
+            inbox.purge, older_than=older_than, namespace=self.inbox.namespace
+        )
+        return sum(iter(batch, 0))
+
+    def _register_topics(self, registry: ISubscriberRegistry) -> None:
+        """Register placeholders, from which an event manager derives its topics and bindings."""
+        if registry.subscribers():
+            raise SubscriptionError(
+                "with durable=True, the event manager's own subscribers would never be called: "
+                "declare them with @app.subscriber"
+            )
+        for one in self.declared:
+            if not one.is_local:
+                attrs.evolve(one, delivery=Delivery.IMMEDIATE).register(registry, _reject_call)
+
+    def _add_saga(self, declared: SagaDeclaration) -> None:
+        if self.durable is None:
+            raise declared.error("pass Application(durable=True), and create its tables")
+        for one in self.durable.saga_subscriptions(declared):
+            (event,) = one.event_types
+            if one.is_local:
+                self._messaging.allow_without_topic(event)
+            if one.topics or one.is_local or event in self._messaging.routed:
+                self.add(one)
+                continue
+            _logger.warning(
+                "%s has no topic, so saga %s receives it only as its own timeout. Give it a topic, "
+                "or confirm that with router.saga(..., topic={%s: None})",
+                *(event.event_type, one.name, event.__name__),
+            )
+            self.add(attrs.evolve(one, is_local=True))
+
+    def _take_from_routers(self) -> None:
+        for index, subscriptions in enumerate(self._routers):
+            for one in subscriptions[self._taken[index] :]:
+                self.add(one)
+                self._taken[index] += 1
+
+    def topics_of(self, one: Subscription) -> Sequence[str]:
+        """Return the topics that a subscriber consumes."""
+        if one.is_local or (one.topics and self._messaging.has_broker):
+            return one.topics
+        routes = [(event.event_type, to) for event in one.event_types for to in (None, one.name)]
+        return self._messaging.topics(routes)
+
+    def _check_topics(self, new: Subscription) -> None:
+        """Reject what looks like a filter: an event reaches its subscribers from any topic."""
+        for one in self._declared:
+            shared = [event for event in new.event_types if event in one.event_types]
+            if shared and new.topics and one.topics and set(new.topics) != set(one.topics):
+                both = sorted({*new.topics, *one.topics})
+                raise SubscriptionError(
+                    f"subscriber {new.name!r}: {one.name!r} takes {shared[0].event_type} from "
+                    f"another topic, and each would receive it from both: pass topic={both} to "
+                    "each, and compare MessageContext.topic if it matters"
+                )
+
+    def _check_formats(self, new: Subscription) -> None:
+        """Check all subscribers of each event, because they receive it from each other's topics."""
+        formats, is_durable = self._messaging.formats, self.durable is not None
+        for event in new.event_types:
+            sharing = [one for one in (new, *self._declared) if event in one.event_types]
+            narrowed = [attrs.evolve(one, event_types=(event,)) for one in sharing]
+            topics = [topic for one in narrowed for topic in self.topics_of(one)]
+            for one in narrowed:
+                if problem := subscriber_problem(
+                    one, narrowed, topics, formats, is_durable=is_durable
+                ):
+                    raise SubscriptionError(f"subscriber {one.name!r}: {problem}")
+
+    def _describe(self, manager: IEventManager, subscriptions: Sequence[Subscription]) -> None:
+        """Tell an event manager which events are consumed, and from which topics."""
+        for one in subscriptions:
+            if not one.topics or not self._messaging.has_broker:
+                continue
+            if not offers(manager, IConsumesFromTopics):
+                problem = f"{type(manager).__name__} does not support topic="
+                raise SubscriptionError(f"subscriber {one.name!r}: {problem}")
+            try:
+                for event in one.event_types:
+                    manager.consume_from(event.event_type, one.name, one.topics)
+            except ValueError as error:
+                raise SubscriptionError(f"subscriber {one.name!r}: {error}") from error
+        if offers(manager, IExpectsSubscribers):
+            manager.expect_subscribers(subscribed_names(subscriptions))
+
+
+def _reject_call(_: object) -> None:
+    raise SubscriptionError(
+        "the event manager has called a durable subscriber instead of its intake"
+    )

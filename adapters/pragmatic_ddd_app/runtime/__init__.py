@@ -1,0 +1,1 @@
+"""What runs in one process, from a start until its shutdown."""

@@ -1,0 +1,265 @@
+"""The parts of an application that run in one process, from one start until its shutdown."""
+
+import contextlib
+import datetime as dt
+import functools
+import logging
+import os
+import time
+from collections.abc import Callable
+
+import punq
+
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import IReportsHealth, IWaitsUntilIdle
+from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublisher, OutboxRelay
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
+from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_app.doctor.mismatch_log import MismatchLog
+from pragmatic_ddd_app.doctor.move_check import check_not_moved
+from pragmatic_ddd_app.registry.durable import DurableSetup
+from pragmatic_ddd_app.registry.inbox_groups import InboxGroupMonitor
+from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_app.runtime.durable import DurableRuntime
+from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
+from pragmatic_ddd_app.wiring.cdc import confirmation_for, database_problem
+from pragmatic_ddd_app.wiring.notifier import Senders
+from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_app.wiring.retention import InboxPurge
+from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+
+_logger = logging.getLogger(__name__)
+
+_POLL_SECONDS = 0.01
+
+
+class Runtime:
+    """Starts the parts that a process's roles need, and stops them in reverse order.
+
+    With ``checks_only``, it prepares the database, and the caller starts the parts. The
+    subscribers and sagas in ``excluded`` are left to other workers.
+    """
+
+    durable: DurableRuntime | None = None
+    timers: TimerLoop | None = None
+
+    def __init__(
+        self,
+        wiring: Wiring,
+        subscriptions: Subscriptions,
+        roles: frozenset[str],
+        *,
+        checks_only: bool = False,
+        excluded: frozenset[str] = frozenset(),
+    ) -> None:
+        self._wiring, self._subscriptions, self._roles = wiring, subscriptions, roles
+        self._checks_only = checks_only
+        self._excluded = excluded
+        self._mismatches = MismatchLog(wiring, subscriptions, roles)
+        if subscriptions.durable is not None:
+            self._add_durable_parts(subscriptions.durable)
+        self.manager = (
+            self.durable.manager if self.durable else wiring.messaging.new_event_manager()
+        )
+        subscriptions.prepare(self.manager, roles)
+        self.confirmation: ConfirmationLoop | None = None
+        if roles and not wiring.sends:
+            checked = wiring.connector()  # checks the database and the broker in every role
+            if "relay" in roles:
+                self.confirmation = confirmation_for(checked, wiring.messaging.metrics)
+        self.purge: InboxPurge | None = None
+        if (retention := subscriptions.inbox.retention) and subscriptions.inbox_tables(roles):
+            table, namespace = subscriptions.context.inbox_table, subscriptions.inbox.namespace
+            self.purge = InboxPurge(wiring.limited_store(), table, retention, namespace)
+        self.senders = wiring.notifier.senders = Senders()
+        self._started: contextlib.ExitStack | None = None
+
+    @functools.cached_property
+    def container(self) -> punq.Container:
+        """Provides the relay and the eager publisher."""
+        return self._wiring.new_container(self.manager)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it has been started in this process, and not shut down."""
+        return self._started is not None and self.senders.process_id == os.getpid()
+
+    def start(self) -> None:
+        """Start everything, or nothing if a part fails."""
+        wiring, subscriptions, roles = self._wiring, self._subscriptions, self._roles
+        for target in (wiring.engine, wiring.sessions):
+            wiring.outbox.attach(target)  # another application may have been created since
+        with contextlib.ExitStack() as stack:
+            stack.callback(wiring.store.close)
+            self._validate()
+            if subscriptions.durable is not None:
+                with contextlib.closing(self._transactions):
+                    check_not_moved(subscriptions, self._transactions)
+            uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
+            stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
+            if roles:
+                self._mismatches.report_at_start()
+            if subscriptions.jobs is not None:
+                subscriptions.jobs.log_warnings(asks_broker=bool(roles))
+            if (setup := subscriptions.durable) is not None:
+                stack.callback(self._transactions.close)
+                if setup.recurring and "relay" in roles:
+                    self._transactions.write(setup.register_recurring)
+            if self.durable is not None:
+                self.durable.register()
+            if roles and not self._checks_only:
+                self._start_parts(stack)
+            self._started = stack.pop_all()
+        if not self._checks_only:
+            subscriptions.log(roles, self._excluded)
+        _logger.info("application started with the roles: %s", ", ".join(sorted(roles)) or "none")
+
+    def shutdown(self) -> None:
+        """Stop everything, within the parts' own timeouts."""
+        started, self._started = self._started, None
+        if started is not None and self.senders.process_id == os.getpid():
+            started.close()
+
+    def health(self) -> dict[str, ComponentHealth]:
+        """Return the state of each part that runs."""
+        parts = {
+            "relay": self.senders.relay,
+            "confirmation": self.confirmation,
+            "timers": self.timers,
+        }
+        found = {name: part.check_health() for name, part in parts.items() if part is not None}
+        if self._subscriptions.run_by(self._roles) and self._subscriptions.receives:
+            found["consumers"] = self._consumer_health()
+        if self.durable is not None and self.durable.consumes:
+            found["subscribers"] = self.durable.monitor.check_health()
+        return found
+
+    def wait_until_idle(self, timeout: dt.timedelta) -> bool:
+        """Wait until the outbox has nothing to send, and no durable delivery is due."""
+        end = time.monotonic() + timeout.total_seconds()
+        while not self._is_idle():
+            if time.monotonic() > end:
+                return False
+            time.sleep(_POLL_SECONDS)
+        # In process, dependent and delayed subscribers run after their message is marked as sent.
+        left = dt.timedelta(seconds=max(0, end - time.monotonic()))
+        return not offers(self.manager, IWaitsUntilIdle) or bool(self.manager.wait_until_idle(left))
+
+    def finish_purges(self, is_stopped: Callable[[], bool]) -> None:
+        """Delete all old deliveries, saga instances and inbox rows that these roles purge."""
+        monitor = self.durable.monitor if self.durable and self.durable.consumes else None
+        for part in (monitor, self.timers, self.purge):
+            if part is None:
+                continue
+            try:
+                part.purge.finish(is_stopped)
+            except OutboxStoreError as error:  # as for the outbox, the events were still sent
+                _logger.warning("purging old rows failed, and the next run retries it: %s", error)
+
+    def _is_idle(self) -> bool:
+        scheduler = self.durable.scheduler if self.durable and self.durable.consumes else None
+        activity = scheduler and scheduler.activity
+        if self.timers is not None and not self.timers.is_idle():
+            return False
+        if self.durable and self.durable.loading and not self.durable.loading.is_idle():
+            return False
+        rows = self._wiring.store.backlog()
+        if rows.pending or rows.processing or rows.unconfirmed:
+            return False
+        # A handler that ended between the two queries may have raised another event.
+        return scheduler is None or (scheduler.is_idle() and scheduler.activity is activity)
+
+    def _add_durable_parts(self, setup: DurableSetup) -> None:
+        wiring, roles, config = self._wiring, self._roles, setup.config
+        self._transactions = DeliveryTransactions(wiring.store.engine, setup.tables, config.lease)
+        has_consumer = wiring.messaging.has_broker and self._subscriptions.receives
+        if setup.group is not None:
+            self.durable = DurableRuntime(
+                wiring,
+                self._subscriptions,
+                setup,
+                setup.group,
+                roles,
+                transactions=self._transactions,
+                excluded=self._excluded,
+                is_receiving=lambda: not has_consumer or self._is_receiving(),
+            )
+        firing = setup.firing(roles, self.durable.store if self.durable else None, self._excluded)
+
+        def on_fired(kind: TimerKind) -> None:
+            if kind in (TimerKind.EVENT, TimerKind.RECURRING):
+                self.container.resolve(OutboxRelay).wake()
+            elif self.durable is not None:
+                self.durable.scheduler.wake(firing.sagas)
+
+        if roles:  # a process that fires none still reports the overdue ones
+            metrics = wiring.messaging.metrics
+            self.timers = TimerLoop(
+                firing,
+                self._transactions,
+                config,
+                metrics,
+                on_fired,
+                is_receiving=self._is_receiving if has_consumer else None,
+                other_jobs=[self._mismatches.job],
+            )
+
+    def _is_receiving(self) -> bool:
+        return self._consumer_health().is_ready
+
+    def _consumer_health(self) -> ComponentHealth:
+        health = self.manager.check_health() if offers(self.manager, IReportsHealth) else None
+        if isinstance(health, ComponentHealth):
+            return health
+        return ComponentHealth.ready("started; not monitored")
+
+    def _start_parts(self, stack: contextlib.ExitStack) -> None:
+        relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
+        self.manager.start()
+        stack.callback(self.manager.shutdown)
+        if "relay" in self._roles:
+            self.senders.relay = stack.enter_context(relay)
+        if self.confirmation is not None:
+            stack.enter_context(self.confirmation)
+        if "write" in self._roles:
+            eager: EagerOutboxPublisher = self.container.resolve(EagerOutboxPublisher)
+            if self.senders.relay is None and self._wiring.store.notify:
+                eager.wake_relay = self._wiring.store.notify_relays
+            self.senders.eager = stack.enter_context(eager)
+        if self.purge is not None:
+            self.purge.start()
+            stack.callback(self.purge.shutdown)
+        if self.durable is not None:  # it stops first, so that its handlers' events are still sent
+            stack.callback(self.durable.shutdown)
+            self.durable.start()
+        if self.timers is not None:
+            stack.callback(self.timers.shutdown)
+            self.timers.start()
+
+    def _validate(self) -> None:
+        wiring, roles = self._wiring, self._roles
+        if not wiring.sends and (reason := database_problem(wiring.store)):
+            raise ConfigurationError([reason])
+        if roles and wiring.store.has_single_connection:
+            problem = (
+                "engine has a single connection (in-memory SQLite or StaticPool), which background "
+                "threads cannot share: use a file, as in sqlite:///shop.db, or in tests the "
+                "outbox_tester fixture"
+            )
+            raise ConfigurationError([problem])
+        if roles and wiring.messaging.misses_broker:
+            problem = "topic or group is set, but broker is None"
+            if not self._subscriptions.declared:
+                advice = "pass the broker's URL, or roles=[] to keep the events in the outbox"
+                raise ConfigurationError([f"{problem}, so no one would receive events: {advice}"])
+            _logger.warning("%s: events reach only the subscribers in this process", problem)
+        if roles and wiring.messaging.ignores_routing:
+            _logger.warning(
+                "topic and group have no effect with event_manager: configure it instead"
+            )
+        store = wiring.limited_store()
+        for table in wiring.tables(roles) + self._subscriptions.tables(roles):
+            store.validate_schema(table)
+        if wiring.sends and not roles.isdisjoint({"write", "relay"}):
+            store.check_may_send()

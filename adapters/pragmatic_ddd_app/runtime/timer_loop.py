@@ -1,0 +1,261 @@
+"""The thread that fires timers, reports overdue ones, and purges saga instances."""
+
+import datetime as dt
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.application.events.retries import error_line
+from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.metrics import report_timer_backlogs, report_timer_fired
+from pragmatic_ddd.application.periodic import (
+    Job,
+    PeriodicRunner,
+    Purge,
+    Reminder,
+    delay_after_measuring,
+)
+from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd.ports import IEventMetrics
+from pragmatic_ddd.ports.timers import SagaBacklog, TimerBacklog, TimerKind
+from pragmatic_ddd_app.runtime.catching_up import CatchingUp
+from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.operations.doctor.timer_checks import OVERDUE_AFTER
+from pragmatic_ddd_sqlalchemy.timers.firing import TimerFiring
+from pragmatic_ddd_sqlalchemy.timers.timeout_holds import TimeoutHolds, UnfinishedEvents
+
+_logger = logging.getLogger(__name__)
+
+_LOCKED_DELAY = dt.timedelta(milliseconds=100)
+_FIRING_RETRY_DELAY = dt.timedelta(seconds=1)
+_MAINTENANCE_RETRY_DELAY = dt.timedelta(seconds=10)
+_SCAN_SLICE_SECONDS = 0.2
+_SCAN_REST = 4  # times the duration of a scan, which grows with the backlog
+_MAX_SCAN_REST_SECONDS = 10.0
+_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=5)
+
+
+class TimerLoop:
+    """Sleeps until the next timer is due, or for one poll interval. It is started once.
+
+    Attributes:
+        activity: Changes before timers are fired.
+        purge: The purge of old saga instances.
+    """
+
+    def __init__(
+        self,
+        firing: TimerFiring,
+        transactions: ITransactions,
+        config: DurableConfig,
+        metrics: IEventMetrics,
+        on_fired: Callable[[TimerKind], None],
+        *,
+        is_receiving: Callable[[], bool] | None,
+        other_jobs: Sequence[Job] = (),
+    ) -> None:
+        self.activity = object()
+        self._firing = firing
+        self._timers = firing.timers
+        self._transactions = transactions
+        self._config = config
+        self._metrics = metrics
+        self._on_fired = on_fired
+        self._scans = _PacedScans(firing.holds, transactions) if firing.holds else None
+        self._backlog = TimerBacklog()
+        self._failing_since: float | None = None
+        self._held_at: float | None = None
+        self._resumed_at: dt.datetime | None = None  # see UnfinishedEvents
+        self._catching_up = CatchingUp(
+            timers=firing.timers,
+            transactions=transactions,
+            reads_outbox=bool(firing.event_types),
+            is_receiving=is_receiving,
+        )
+        self._has_failed_to_poll = False
+        self._failure_reminder = Reminder()
+        self._overdue_reminder = Reminder()
+        self.purge = Purge(self._delete_old_sagas)
+        self._firing_job = Job(self._fire, self._report_firing_error)
+        jobs = [
+            self._firing_job,
+            Job(self._measure, self._report_error),
+            Job(self.purge.step, self._report_error),
+            *other_jobs,
+        ]
+        self._runner = PeriodicRunner("durable-timers", jobs)
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._timers.wake = self._expect
+        self._runner.start()
+
+    def shutdown(self) -> None:
+        """Stop the thread. Idempotent."""
+        self._runner.shutdown(_SHUTDOWN_TIMEOUT)
+
+    def is_idle(self) -> bool:
+        """Return whether no timer that this process could fire is due."""
+        if due := self._next_due(dt.timedelta()):
+            self._runner.wake(self._firing_job)
+        return not due
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state. As for subscribers, only an outage is not ready."""
+        if not self._runner.is_alive:
+            return ComponentHealth.not_live("the timer thread has stopped; see the log")
+        if (since := self._failing_since) is not None:
+            seconds = time.monotonic() - since
+            return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
+        is_late = self._backlog.oldest_overdue_age >= OVERDUE_AFTER
+        return ComponentHealth.ready("running" + f"; {self._backlog.overdue} overdue" * is_late)
+
+    def _expect(self, due_in: dt.timedelta) -> None:
+        if due_in < self._config.poll_interval:
+            self._runner.wake(self._firing_job)
+
+    def _report_firing_error(self, error: BaseException) -> dt.timedelta:
+        self._failing_since = self._failing_since or time.monotonic()
+        self._report_error(error)
+        return _FIRING_RETRY_DELAY
+
+    def _report_error(self, error: BaseException) -> dt.timedelta:
+        if self._failure_reminder.take():
+            _logger.warning(
+                "firing or maintaining timers failed and will be retried: %s",
+                error_line(error),
+                exc_info=None if isinstance(error, PragmaticError) else error,
+            )
+        return _MAINTENANCE_RETRY_DELAY
+
+    def _next_due(self, within: dt.timedelta) -> dict[TimerKind, dt.timedelta]:
+        if not (self._firing.event_types or self._firing.sagas):
+            return {}
+        # On other databases, ``single`` would begin a write transaction.
+        is_postgresql = self._timers.store.engine.dialect.name == "postgresql"
+        run = self._transactions.single if is_postgresql else self._transactions.read
+        return run(lambda connection: self._firing.next_due(connection, within))
+
+    def _poll(self) -> dict[TimerKind, dt.timedelta]:
+        try:
+            due = self._next_due(self._config.poll_interval)
+        except Exception:
+            self._has_failed_to_poll = True
+            raise
+        if self._has_failed_to_poll:
+            self._has_failed_to_poll = False
+            self._catching_up.begin_after_outage()
+            self._resumed_at = None
+        if due.get(TimerKind.TIMEOUT, dt.timedelta.max) > dt.timedelta():
+            self._note_resumption()
+        return due
+
+    def _note_resumption(self) -> None:
+        if self._scans is not None and self._resumed_at is None:
+            self._resumed_at = self._transactions.read(self._timers.database_time)
+            self._scans = _PacedScans(self._scans.holds, self._transactions, self._resumed_at)
+
+    def _fire(self) -> dt.timedelta:
+        waits = [self._config.poll_interval]
+        for kind, due_in in self._poll().items():
+            waits.append(due_in if due_in > dt.timedelta() else self._fire_batch(kind))
+        if self._held_at is not None:  # nothing announces the end of a hold, and most are short
+            waits.append(_LOCKED_DELAY + dt.timedelta(seconds=time.monotonic() - self._held_at))
+        self._failing_since = None
+        return min(waits)
+
+    def _fire_batch(self, kind: TimerKind) -> dt.timedelta:
+        """Return the delay until the next batch of this kind."""
+        if kind in (TimerKind.TIMEOUT, TimerKind.EARLY) and self._catching_up.is_in_progress():
+            self._resumed_at = None
+            return _FIRING_RETRY_DELAY / 2
+        unfinished = None
+        if kind is TimerKind.TIMEOUT and self._scans is not None:
+            self._note_resumption()
+            unfinished = self._scans.latest()
+            if unfinished is None:
+                return dt.timedelta()
+        self.activity = object()
+        result = self._transactions.write(
+            lambda connection: self._firing.fire(connection, kind, unfinished)
+        )
+        if result.held:
+            self._held_at = time.monotonic()
+        if result.fired:
+            self._on_fired(kind)
+        for timer in result.fired:
+            report_timer_fired(self._metrics, kind, timer.event_type, timer.lateness)
+        return dt.timedelta() if result else _LOCKED_DELAY
+
+    def _measure(self) -> dt.timedelta:
+        started = time.monotonic()
+        self._backlog, sagas = self._transactions.read(self._read_backlogs)
+        report_timer_backlogs(self._metrics, self._timers.outbox, self._backlog, sagas)
+        if self._backlog.oldest_overdue_age >= OVERDUE_AFTER and self._overdue_reminder.take():
+            _logger.warning(
+                "%d timer(s) are overdue by up to %.0f s. A timer waits for a process that knows "
+                "its event, saga or recurring event, and a timeout also for its saga's earlier "
+                "events: run pragmatic-ddd doctor",
+                self._backlog.overdue,
+                self._backlog.oldest_overdue_age.total_seconds(),
+            )
+        return delay_after_measuring(started)
+
+    def _read_backlogs(self, connection: sa.Connection) -> tuple[TimerBacklog, list[SagaBacklog]]:
+        timers = self._timers
+        backlog = timers.backlog(connection)
+        if not self._firing.sagas:
+            return backlog, []
+        now = timers.database_time(connection)
+        return backlog, timers.sagas.backlogs(connection, timers.outbox, self._firing.sagas, now)
+
+    def _delete_old_sagas(self, limit: int) -> int:
+        if not self._firing.sagas:
+            return 0
+        timers = self._timers
+        return self._transactions.write(
+            lambda connection: timers.sagas.purge(
+                connection,
+                timers.outbox,
+                self._firing.sagas,
+                timers=timers.tables.timers,
+                before=timers.database_time(connection) - self._config.saga_retention,
+                limit=limit,
+            )
+        )
+
+
+@attrs.define(eq=False)
+class _PacedScans:
+    """Keeps the scans of a large backlog from delaying other timers, and from taking most CPU."""
+
+    holds: TimeoutHolds
+    transactions: ITransactions
+    resumed_at: dt.datetime | None = None
+    _running: Iterator[UnfinishedEvents | None] | None = None
+    _seconds_used: float = 0.0
+    _result: UnfinishedEvents | None = None
+    _repeat_at: float = 0.0
+
+    def latest(self) -> UnfinishedEvents | None:
+        """Return a recent result, or ``None`` if the scan needs another call."""
+        started = time.monotonic()
+        if started < self._repeat_at:
+            return self._result
+        scan = self._running or self.holds.scan(self.transactions.read, self.resumed_at)
+        self._running = None  # after an error, the next call begins a new scan
+        self._result = next(scan)
+        while self._result is None and time.monotonic() < started + _SCAN_SLICE_SECONDS:
+            self._result = next(scan)
+        self._seconds_used += time.monotonic() - started
+        if self._result is None:
+            self._running = scan
+        else:
+            rest = min(self._seconds_used * _SCAN_REST, _MAX_SCAN_REST_SECONDS)
+            self._repeat_at = time.monotonic() + rest
+            self._seconds_used = 0.0
+        return self._result

@@ -1,0 +1,1 @@
+"""Builds an application's parts from its arguments."""

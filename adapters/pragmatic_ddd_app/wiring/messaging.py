@@ -1,0 +1,206 @@
+"""An application's events, and the only place that creates its event managers."""
+
+import datetime as dt
+from collections.abc import Callable, Iterable, Mapping
+from typing import Self, cast
+
+import attrs
+
+from pragmatic_ddd.application.arguments import check_port, of_type
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.events import BrokerEventManager
+from pragmatic_ddd.application.events.consumption import SLOW_HANDLER_THRESHOLD
+from pragmatic_ddd.application.events.formats import Formats, checked_formats
+from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.errors import ConfigurationError, EventSerializationError
+from pragmatic_ddd.ports import (
+    IConfigurationSource,
+    IEventManager,
+    IEventMetrics,
+    IEventSerializer,
+    ITopicResolver,
+    OutboxMessage,
+)
+from pragmatic_ddd.ports.consumer import EVERYBODY
+from pragmatic_ddd_app.declarations.handler_events import unlisted_events
+from pragmatic_ddd_app.declarations.sagas import possible_timeouts
+from pragmatic_ddd_app.wiring.arguments import (
+    EXPECTED_EVENTS,
+    checked_events,
+    serializer_for,
+    settings_source,
+)
+from pragmatic_ddd_app.wiring.brokers import Broker, broker_at, routed
+from pragmatic_ddd_app.wiring.unknown_settings import KeyRecorder
+from pragmatic_ddd_local import (
+    InMemoryEventManager,
+    LocalEventManagerConfig,
+    ThreadPoolEventManager,
+)
+from pragmatic_ddd_orjson.java_format import JavaFormat
+
+
+@attrs.frozen(kw_only=True)
+class ConsumerConfig:
+    """The ``consumer.*`` settings, which apply to every broker."""
+
+    slow_handler_threshold: dt.timedelta = attrs.field(
+        default=SLOW_HANDLER_THRESHOLD,
+        validator=[of_type(dt.timedelta), attrs.validators.gt(dt.timedelta())],
+    )
+
+    @classmethod
+    def bind(cls, source: IConfigurationSource) -> Self:
+        """Read the settings, or raise ``ConfigurationError``."""
+        # The recorder hides the other keys, because a service may use this prefix too.
+        return bind(cls, KeyRecorder(source), prefix="consumer")
+
+
+class Messaging:
+    """The parts that do not depend on the database. It takes the arguments of ``Application``.
+
+    Attributes:
+        inspected: An event manager for reading settings and for administration. It is not started.
+        config: Its config object, if it has one.
+        group: Its consumer group, if it has one.
+        has_broker: Whether events leave the process.
+        misses_broker: Whether a topic or a group was passed without a broker.
+        ignores_routing: Whether one was passed with a custom event manager.
+        routed: The events, except the timeouts of sagas that have no topic.
+        formats: The format of each topic that has foreign messages.
+    """
+
+    def __init__(
+        self,
+        *,
+        events: Iterable[type[DomainEvent]],
+        settings: Mapping[str, object] | IConfigurationSource | None,
+        serializer: IEventSerializer | None,
+        metrics: IEventMetrics | None,
+        broker: str | None,
+        topic: str | ITopicResolver | None,
+        group: str | None,
+        source: str,
+        event_manager: IEventManager | Callable[[IEventSerializer], IEventManager] | None,
+        declared: Iterable[object] = (),
+        formats: Formats | None = None,
+    ) -> None:
+        declared = list(declared)
+        listed = checked_events(events)
+        self.events = (*listed, *unlisted_events(declared, listed))
+        if not self.events:
+            raise TypeError(f"{EXPECTED_EVENTS}, got no classes, and no router's handler names one")
+        self.settings = settings_source(settings)
+        self.serializer = serializer_for(serializer, self.events)
+        self.metrics = NoMetrics() if metrics is None else metrics
+        check_port("metrics", self.metrics, IEventMetrics)
+        self.source = source
+        self._given = event_manager
+        self.formats = checked_formats({} if formats is None else formats)
+        for one in self.formats.values():
+            one.check(self.serializer)
+        timeouts = possible_timeouts(declared, self.events)
+        self.is_custom = event_manager is not None
+        self.broker: Broker | None = None
+        if broker is not None:
+            if event_manager is not None:
+                raise ConfigurationError(["pass either broker or event_manager, not both"])
+            self.broker = broker_at(
+                broker,
+                topic=topic,
+                group=group,
+                events=self.events,
+                timeouts=timeouts,
+                settings=self.settings,
+            )
+        self.inspected = manager = self.new_event_manager()
+        self.routed = routed(self.events, timeouts, getattr(manager, "topics", None))
+        self.config: object = getattr(manager, "config", None)
+        self.group: str | None = getattr(self.config, "consumer_group", None)
+        self.has_broker = not isinstance(manager, InMemoryEventManager | ThreadPoolEventManager)
+        self.misses_broker = broker is None and event_manager is None and bool(topic or group)
+        self.ignores_routing = self.is_custom and bool(topic or group)
+        if issubclass(type(manager), BrokerEventManager):
+            self.formats = cast("BrokerEventManager", manager).formats
+        elif self.formats and self.has_broker:
+            raise ConfigurationError([f"{type(manager).__name__} does not support formats"])
+        self._check_java_routes()
+
+    @property
+    def size_limit(self) -> tuple[int, str] | None:
+        """The largest payload that the broker accepts, and how to send a larger one."""
+        if self.broker is not None:
+            return self.broker.size_limit
+        size = getattr(self.config, "largest_body_bytes", None)
+        return (size, "increase largest_body_bytes and the broker's own limit") if size else None
+
+    def allow_without_topic(self, timeout: type[DomainEvent]) -> None:
+        """Remove an event from ``routed`` if it has no topic."""
+        if timeout in self.routed:
+            self.routed = routed(self.routed, [timeout], getattr(self.inspected, "topics", None))
+
+    def new_event_manager(self) -> IEventManager:
+        """Return the event manager for one start."""
+        threshold = ConsumerConfig.bind(self.settings).slow_handler_threshold
+        if self.broker is not None:
+            manager = self.broker.event_manager(self.serializer, self.metrics, self.source)
+        elif self._given is None:
+            config = LocalEventManagerConfig.bind(self.settings)
+            manager = ThreadPoolEventManager(self.serializer, config, self.metrics)
+        else:
+            manager = self._given(self.serializer) if callable(self._given) else self._given
+            check_port("event_manager", manager, IEventManager)
+        if issubclass(type(manager), BrokerEventManager):  # not a proxy, which may be read-only
+            self._complete(cast("BrokerEventManager", manager), threshold)
+        return manager
+
+    def administrator(self, *, consumes: bool) -> IEventManager:
+        """Return an event manager to inspect, without a consumer group unless it consumes."""
+        if self.broker is None or consumes:
+            return self.inspected
+        config = attrs.evolve(self.broker.config, consumer_group=None)
+        publisher = attrs.evolve(self.broker, config=config)
+        manager = publisher.event_manager(self.serializer, self.metrics, self.source)
+        cast("BrokerEventManager", manager).formats = self.formats
+        return manager
+
+    def check_format(self, message: OutboxMessage) -> None:
+        """Raise ``EventSerializationError`` if the format of its topic cannot send an event."""
+        for topic in self.formats.keys() & self.topics([(message.event_type, None)]):
+            bodies = self.formats[topic].encode(message, EVERYBODY, self.serializer)
+            if bodies is None and getattr(self.inspected, "config_prefix", "") == "rocketmq-grpc":
+                reason = f"gRPC cannot send in order to the foreign topic {topic}: use another one"
+                raise EventSerializationError(message.event_type, "", reason)
+            size, limit = max(map(len, bodies or ()), default=0), self.size_limit
+            if limit is not None and size > limit[0]:
+                reason = f"expected at most {limit[0]} bytes in the format of {topic}, got {size}"
+                raise EventSerializationError(message.event_type, "", reason)
+
+    def topics(self, routes: Iterable[tuple[str, str | None]]) -> list[str]:
+        """Return the topics for pairs of event name and subscriber, or raise ``PragmaticError``."""
+        resolver: ITopicResolver | None = getattr(self.inspected, "topics", None)
+        return sorted({resolver.resolve(name, subscriber=to) for name, to in routes if resolver})
+
+    def _check_java_routes(self) -> None:
+        """Reject an event in ``send_to`` that would be published where Java does not read."""
+        java = {topic: one for topic, one in self.formats.items() if isinstance(one, JavaFormat)}
+        for topic, one in java.items():
+            for event, subscribers in one.send_to.items():
+                for actual in self.topics([(name := event.event_type, None)]):
+                    sent = java[actual].send_to.get(event, ()) if actual in java else ()
+                    if set(subscribers) - set(sent):
+                        problem = f"{name} is in send_to of {topic}, but is published to {actual}"
+                        fix = f"set event.topic.{name} to {topic}"
+                        if sent:
+                            fix = "an event has one topic, so raise another class for each topic"
+                        raise ConfigurationError([f"{problem}: {fix}"])
+
+    def _complete(self, manager: BrokerEventManager, threshold: dt.timedelta) -> None:
+        """Pass on what only the application was given. A custom event manager keeps its own."""
+        if self.settings.get("consumer.slow-handler-threshold") is not None:
+            manager.slow_handler_threshold = threshold
+        if type(manager.metrics) is NoMetrics:
+            manager.metrics = self.metrics
+        manager.formats = {**self.formats, **manager.formats}
+        manager.check_formats()

@@ -1,0 +1,196 @@
+"""Builds an application's outbox from its arguments, without connecting to anything."""
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, cast
+
+import punq
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.orm import Session, sessionmaker
+
+from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
+from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
+from pragmatic_ddd.application.outbox.encoding import HeaderSource
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import (
+    IConfigurationSource,
+    IEventManager,
+    IEventMetrics,
+    IOutboxStore,
+    OutboxMessage,
+    OutboxMode,
+    PublishPath,
+)
+from pragmatic_ddd_app.wiring import cdc
+from pragmatic_ddd_app.wiring.arguments import (
+    check_metadata,
+    check_store,
+    checked_roles,
+    sync_engine_of,
+    tracing_for,
+)
+from pragmatic_ddd_app.wiring.encoding import ApplicationEncoding
+from pragmatic_ddd_app.wiring.messaging import Messaging
+from pragmatic_ddd_app.wiring.notifier import CommitNotifier
+from pragmatic_ddd_app.wiring.retention import archive_for
+from pragmatic_ddd_app.wiring.sessions import Sessions
+from pragmatic_ddd_punq import register_core_services
+from pragmatic_ddd_sqlalchemy import (
+    EventPlaces,
+    SqlAlchemyOutbox,
+    SqlAlchemyOutboxStore,
+    durable_tables,
+    event_places_table,
+    make_sqlite_safe,
+    outbox_table,
+)
+from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+
+if TYPE_CHECKING:
+    from pragmatic_ddd_cdc import CdcConnector
+
+
+class Wiring:
+    """The parts that outlive a start. It takes the arguments of ``Application``."""
+
+    def __init__(
+        self,
+        engine: sa.Engine | AsyncEngine,
+        metadata: sa.MetaData,
+        messaging: Messaging,
+        connector: Callable[[], "CdcConnector"],
+        *,
+        roles: object,
+        mode: OutboxMode | str | None,
+        store: SqlAlchemyOutboxStore | None,
+        sessions: object,
+        archive: bool,
+        durable: bool,
+        headers: HeaderSource,
+        detect_gaps: Sequence[type[AggregateRoot]],
+        largest_payload_bytes: int,
+        strict: bool,
+        tracing: bool,
+        prepare_sqlite: bool,
+    ) -> None:
+        self.engine = sync_engine_of(engine)
+        self.async_engine = engine if isinstance(engine, AsyncEngine) else None
+        check_metadata(metadata)
+        check_type("detect_gaps", detect_gaps, Sequence)
+        self.metadata, self.messaging, self.connector = metadata, messaging, connector
+        self._tracing = tracing_for(is_enabled=tracing)
+        check_type("prepare_sqlite", prepare_sqlite, bool)
+        if prepare_sqlite:
+            make_sqlite_safe(self.engine)
+        else:
+            accept_unprepared_sqlite(self.engine)
+        archive_table = archive_for(metadata, is_wanted=archive, has_store=store is not None)
+        mode = cdc.chosen_mode(mode, messaging.settings, store)
+        self.store = self._new_store(archive_table, mode) if store is None else store
+        check_store(self.store, self.engine)
+        self.settings = cdc.with_mode(messaging.settings, self.store.mode)
+        self.relay_config.check_relay(self.store, messaging.inspected.longest_call)
+        EagerPoolConfig.bind(self.settings)
+        self.roles = checked_roles(roles, has_broker=messaging.has_broker)
+        self.notifier = CommitNotifier(expects_start=bool(self.roles))
+        check_type("durable", durable, bool)
+        tables = durable_tables(metadata, self.store.table.schema) if durable else None
+        self.outbox = SqlAlchemyOutbox(
+            store=self.store,
+            encoding=self._new_encoding(headers, largest_payload_bytes),
+            eager=self.notifier if self.sends and not self.store.has_single_connection else None,
+            places=EventPlaces(detect_gaps, event_places_table(metadata)) if detect_gaps else None,
+            strict=strict,
+            timers=None if tables is None else TimerRows(tables, self.store),
+        )
+        self.sync_sessions = sessionmaker(self.engine, expire_on_commit=False)
+        self.session_factories = Sessions(engine, sessions, self.outbox)
+        self.sessions: Callable[[], Session | AsyncSession] = self.session_factories.default
+        for target in (self.sync_sessions, engine):
+            self.outbox.attach(target)
+
+    @property
+    def sends(self) -> bool:
+        """Whether the application publishes its events, rather than a connector."""
+        return self.store.mode is OutboxMode.RELAY
+
+    @property
+    def relay_config(self) -> OutboxRelayConfig:
+        """The ``outbox.*`` settings."""
+        return OutboxRelayConfig.bind(self.settings)
+
+    def limited_store(self) -> SqlAlchemyOutboxStore:
+        """Return the store with a timeout on each call."""
+        store = with_limits(
+            self.store, self.relay_config, self.messaging.metrics, PublishPath.RELAY
+        )
+        return cast("SqlAlchemyOutboxStore", store)
+
+    def tables(self, roles: Collection[str]) -> list[sa.Table]:
+        """Return the tables of the outbox that these roles need."""
+        places = None if self.outbox.places is None else self.outbox.places.table
+        archive = self.store.archive if "relay" in roles else None
+        return [one for one in (self.store.table, places, archive) if one is not None]
+
+    def traced(self, manager: IEventManager) -> IEventManager:
+        """Return an event manager that adds spans, if tracing is on."""
+        return manager if self._tracing is None else self._tracing.event_manager(manager)
+
+    def process_span(
+        self, subscriber: str, events: Sequence[DomainEvent]
+    ) -> AbstractContextManager[None]:
+        """Return the span around a call of a durable subscriber, if tracing is on."""
+        if self._tracing is None:
+            return nullcontext()
+        return self._tracing.process_span(self.messaging.inspected, subscriber, events)
+
+    def new_container(self, manager: IEventManager) -> punq.Container:
+        """Return a container for the relay and the eager publisher of one start."""
+        container = punq.Container()
+        container.register(IConfigurationSource, instance=self.settings)
+        container.register(IEventMetrics, instance=self.messaging.metrics)
+        container.register(IOutboxStore, instance=self.store)
+        container.register(IEventManager, instance=self.traced(manager))
+        register_core_services(container)
+        return container
+
+    def _new_store(self, archive: sa.Table | None, mode: OutboxMode) -> SqlAlchemyOutboxStore:
+        reason = self.messaging.broker and cdc.broker_problem(self.messaging.inspected)
+        if reason and mode is not OutboxMode.RELAY:
+            raise ConfigurationError([reason])
+        store = SqlAlchemyOutboxStore(
+            self.engine,
+            outbox_table(self.metadata),
+            separate_pool=True,
+            archive=archive,
+            notify=OutboxRelayConfig.bind(self.messaging.settings).notify,
+            mode=OutboxMode.RELAY if self.engine.dialect.name == "sqlite" else mode,
+            largest_record_bytes=cdc.largest_record_bytes(self.messaging.inspected),
+        )
+        if store.mode is not mode:  # on SQLite it can be tested, but not started
+            store.mode = OutboxMode.SWITCHING
+        return store
+
+    def _new_encoding(self, headers: HeaderSource, limit: int) -> ApplicationEncoding:
+        check_type("largest_payload_bytes", limit, int)
+        limits = filter(
+            None, [self.messaging.size_limit, (limit, "increase largest_payload_bytes")]
+        )
+        limit, remedy = min(limits, key=lambda one: one[0])
+        return ApplicationEncoding(
+            serializer=self.messaging.serializer,
+            headers=headers if self._tracing is None else self._tracing.headers(headers),
+            largest_payload_bytes=limit,
+            event_names=frozenset(one.event_type for one in self.messaging.events),
+            size_remedy=remedy,
+            check=self._check_format if self.messaging.formats else None,
+        )
+
+    def _check_format(self, message: OutboxMessage) -> None:
+        timeouts = {} if self.outbox.timers is None else self.outbox.timers.timeouts
+        if message.event_type not in timeouts.get(message.aggregate_type, ()):  # never published
+            self.messaging.check_format(message)

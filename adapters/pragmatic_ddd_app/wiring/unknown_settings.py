@@ -1,0 +1,114 @@
+"""Finds keys and environment variables that look like settings, but that nothing reads."""
+
+import difflib
+import re
+from collections.abc import Collection, Iterable, Iterator
+
+import attrs
+
+from pragmatic_ddd.application.configuration.sources import (
+    keys_of,
+    origin_of,
+    variable_of,
+    variables_of,
+)
+from pragmatic_ddd.application.diagnosis import Problem, warning
+from pragmatic_ddd.ports import IConfigurationSource
+
+_TOPIC = "EVENT_TOPIC_"
+_RESERVED = ("OUTBOX_", "EVENT_LOCAL_")
+# Other software uses these in the environment too, so only near misses count there.
+_SHARED = (
+    "CDC_",
+    "DURABLE_",
+    "INBOX_",
+    "KAFKA_",
+    "RABBITMQ_",
+    "REDIS_",
+    "ROCKETMQ_GRPC_",
+    "ROCKETMQ_",
+)
+# A service passes these as the arguments broker and group, from variables that it names itself.
+_ARGUMENTS = ("_URL", "_BOOTSTRAP_SERVERS", "_NAME_SERVER", "_ENDPOINTS", "_CONSUMER_GROUP")
+_COMMAND = "PRAGMATIC_DDD_"
+_COMMAND_VARIABLES = (f"{_COMMAND}APP", f"{_COMMAND}DATABASE")
+# Kubernetes sets these for every service, such as one named outbox-relay.
+_SERVICE_LINK = re.compile(r"_(SERVICE_HOST$|SERVICE_PORT|PORT$|PORT_\d)")
+_SIMILAR = 0.8
+_TYPO = 0.94  # one or two letters, because other services' topic keys are similar too
+
+
+@attrs.frozen
+class KeyRecorder:
+    """A source that notes which keys are asked for."""
+
+    source: IConfigurationSource
+    asked: set[str] = attrs.field(factory=set)
+
+    def get(self, key: str) -> object:
+        self.asked.add(key)
+        return self.source.get(key)
+
+
+def unknown_settings(source: IConfigurationSource, valid: Collection[str]) -> Iterator[Problem]:
+    """Report the names in a source that are probably meant as one of the ``valid`` keys."""
+    keys = {variable_of(key): key for key in sorted(valid)}
+    for key in map(str, keys_of(source)):
+        origin = origin_of(source, key)
+        # A shared file may route other services' events, and a subscriber may be in any service.
+        is_local = "settings argument" in origin and ".subscriber." not in key
+        is_ours = is_local or not variable_of(key).startswith(_TOPIC)
+        if key not in valid and (meant := _meant(variable_of(key), keys, is_ours=is_ours)):
+            yield _unknown(f"setting {key}{origin}", keys[meant])
+    variables = [*keys, *_COMMAND_VARIABLES]
+    for prefix, name in variables_of(source):
+        if name in variables or _SERVICE_LINK.search(name):
+            continue
+        # Even under a prefix, the service's own code reads variables too.
+        meant = _meant(variable_of(name), variables, is_ours=False)
+        if meant and (meant.startswith("CDC_") or not meant.endswith(_ARGUMENTS)):
+            yield _unknown(f"environment variable {prefix}{name}", prefix + meant)
+
+
+def _meant(name: str, valid: Collection[str], *, is_ours: bool) -> str | None:
+    """Return the nearest valid name. Unless ``is_ours``, other software may read this one."""
+    if name in valid:
+        return name
+    prefix = _prefix_of(name)
+    if not prefix:
+        return _without_valid_prefix(name, valid, is_ours=is_ours)
+    rest = name.removeprefix(prefix)
+    endings = [one.removeprefix(prefix) for one in valid if _prefix_of(one) == prefix]
+    if prefix == _TOPIC and not is_ours:
+        return _nearest(name, valid, _TYPO)
+    if prefix in _SHARED and any(rest.endswith(f"_{one}") for one in endings):
+        return None  # the same config under a longer prefix, such as kafka.eu.client-id
+    if is_ours or prefix in _RESERVED:
+        shortened = (one for one in endings if f"_{rest}_" in f"_{one}_")
+        near = next(shortened, _nearest(rest, endings, 0))
+    else:
+        near = _nearest(rest, endings, _SIMILAR)
+    return near and prefix + near
+
+
+def _without_valid_prefix(name: str, valid: Collection[str], *, is_ours: bool) -> str | None:
+    for one in valid:
+        prefix = _prefix_of(one)
+        start = name.removesuffix(one.removeprefix(prefix))
+        if start != name and (_nearest(start, [prefix], _SIMILAR) or (is_ours and not start)):
+            return one
+    return _nearest(name, valid, _TYPO)
+
+
+def _prefix_of(name: str) -> str:
+    return next(
+        (one for one in (*_RESERVED, *_SHARED, _TOPIC, _COMMAND) if name.startswith(one)), ""
+    )
+
+
+def _nearest(name: str, choices: Iterable[str], similarity: float) -> str | None:
+    return next(iter(difflib.get_close_matches(name, choices, 1, similarity)), None)
+
+
+def _unknown(name: str, meant: str) -> Problem:
+    return warning(f"unknown {name} is ignored", f"did you mean {meant}? Rename or remove it")

@@ -1,0 +1,1 @@
+"""Stores, claims and completes the deliveries of durable subscribers."""

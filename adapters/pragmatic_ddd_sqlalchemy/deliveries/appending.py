@@ -1,0 +1,217 @@
+"""Appends received events to the queues of their subscribers.
+
+One statement locks or creates the queues, in the order of their keys, and reserves the sequence
+numbers. After a rebalance, two processes may append overlapping batches. The second waits for that
+lock, violates the unique key, and starts again without the events that the first has stored.
+"""
+
+import datetime as dt
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import cast
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
+from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus, Registration, Stored
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
+from pragmatic_ddd_sqlalchemy.connections.replication import (
+    replication_barrier,
+    shows_unreplicated_commits,
+)
+from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import new_claim_token
+from pragmatic_ddd_sqlalchemy.deliveries.deduplication import Deduplicator, KnownEvents
+from pragmatic_ddd_sqlalchemy.deliveries.late_copies import LateCopies
+from pragmatic_ddd_sqlalchemy.deliveries.late_events import (
+    first_deliveries,
+    reserved_queues_query,
+    warn_of_late_events,
+)
+from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery, NewQueue, NewRows
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names, time_text
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    DeliveryMessage,
+    DeliveryReference,
+    claimed_positions,
+)
+from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables, hashed_key
+from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
+from pragmatic_ddd_sqlalchemy.rows import row_of
+
+_logger = logging.getLogger(__name__)
+
+
+class Appender:
+    """Inserts deliveries in the caller's transaction."""
+
+    def __init__(
+        self,
+        tables: DurableTables,
+        deduplicator: Deduplicator,
+        outbox: sa.Table | None,
+        lease: dt.timedelta,
+        estimated_now: Callable[[], dt.datetime],
+    ) -> None:
+        self.deduplicator = deduplicator
+        self._outbox = outbox
+        self._lease = lease
+        self._estimated_now = estimated_now
+        self._table = tables.deliveries
+        self._subscriptions = tables.subscriptions
+        queues = BatchSql(tables.queues)
+        deliveries = BatchSql(tables.deliveries)
+        self._reserve = queues.insert(" ".join(column_names(NewQueue)), or_add_to="tail")
+        self._reserved = reserved_queues_query(tables)
+        self._insert = deliveries.insert(" ".join(column_names(NewDelivery)))
+        self._inserted = deliveries.select(DeliveryReference, by="queue_key seq", index=QUEUE_INDEX)
+
+    def append(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+    ) -> Stored:
+        """See ``IDeliveryStore.store_and_claim``.
+
+        Raises:
+            IntegrityError: Another transaction has just stored one of the events.
+        """
+        rows = self.new_rows(connection, group, events, requests, assume_new=False)
+        if not rows.deliveries and _has_subscribed_event(group, events):  # all are duplicates
+            self._wait_for_standby_at_commit(connection, group)
+        self._reserve.execute(connection, list(rows.queues.values()))
+        queues = self._reserved.fetch(connection, first_deliveries(rows))
+        tails = {queue["queue_key"]: queue["tail"] for queue in queues}
+        for delivery in rows.deliveries:
+            delivery["seq"] += tails[delivery["queue_key"]]
+        for chunk in rows.chunks():
+            self._insert.execute(connection, chunk)
+        warn_of_late_events(rows, queues)
+        claimed = [queue for queue in queues if queue["claim_token"] == rows.claim_token]
+        positions = [position for queue in claimed for position in claimed_positions(queue)]
+        return rows.result(self._inserted.fetch(connection, positions))
+
+    def new_rows(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+        *,
+        assume_new: bool,
+    ) -> NewRows:
+        """Return the rows to write.
+
+        With ``assume_new``, it reads nothing. The caller must then verify that the events have
+        distinct ids, and that none was stored or sent before.
+        """
+        names = {event.message.event_type for event in events}
+        registered = {name: found for name in names if (found := group.registrations(name))}
+        wanted = [event for event in events if event.message.event_type in registered]
+        deliveries = self._deliveries(connection, group, wanted, registered, assume_new=assume_new)
+        rows = NewRows(list(deliveries), registered, new_claim_token(self._estimated_now()))
+        for request in requests:
+            if group.is_active(request.subscriber):
+                rows.claim(request, time_text(connection, group.now + self._lease))
+        return rows
+
+    def _wait_for_standby_at_commit(self, connection: sa.Connection, group: Group) -> None:
+        """Lock a subscription, because workers would take a locked delivery for a running one."""
+        if shows_unreplicated_commits(connection.dialect):
+            columns = self._subscriptions.c
+            query = sa.select(columns.subscriber).where(columns.consumer_group == group.name)
+            connection.execute(replication_barrier(query))
+
+    def _deliveries(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        events: Sequence[ReceivedEvent],
+        registered: Mapping[str, Sequence[Registration]],
+        *,
+        assume_new: bool,
+    ) -> Iterator[NewDelivery]:
+        messages = [event.message for event in events]
+        columns = [_columns_of(connection, message) for message in messages]
+        known = KnownEvents(self.deduplicator, connection, group.name)
+        late_copies = LateCopies(connection, self._table, self._outbox)
+        if not assume_new:
+            known.load(messages)
+            late_copies.find_resent(messages)
+        now = time_text(connection, group.now)
+        for index, (event, values) in enumerate(zip(events, columns, strict=True)):
+            addressee = event.addressee
+            registrations = _addressed(registered[event.message.event_type], addressee)
+            # Distinct times make claims follow the order of arrival.
+            arrived_at = group.now - dt.timedelta(microseconds=len(events) - index)
+            for registration, message, is_repeated in known.recipients(event, registrations):
+                subscriber = registration.subscriber
+                key = _queue_key(group.name, registration, message)
+                is_for_all = addressee.subscriber is None
+                if is_for_all and late_copies.is_late(message, key, is_repeated=is_repeated):
+                    _logger.warning(
+                        "event %s has been sent again, and is withheld from subscriber %r, which "
+                        "already has later events of its aggregate",
+                        message.message_id,
+                        subscriber,
+                    )
+                    continue
+                # The broker has already delayed a copy from before the switch to durable=True.
+                has_waited = addressee.consumer_group and addressee.subscriber == subscriber
+                is_delayed = registration.delay and not has_waited
+                due_at = group.now + registration.delay if is_delayed else arrived_at
+                yield {
+                    **(values if message is event.message else _columns_of(connection, message)),
+                    "consumer_group": group.name,
+                    "subscriber": subscriber,
+                    "topic": event.topic,
+                    "queue_key": key,
+                    "seq": 0,
+                    "status": DeliveryStatus.PENDING.value,
+                    "attempts": 0,
+                    "failures": 0,
+                    "takeovers": 0,
+                    "is_started": 0,
+                    "created_at": now,
+                    "due_at": time_text(connection, due_at),
+                    "status_at": now,
+                }
+
+
+def _has_subscribed_event(group: Group, events: Sequence[ReceivedEvent]) -> bool:
+    return any(group.registrations(event.message.event_type) for event in events)
+
+
+def _columns_of(connection: sa.Connection, message: OutboxMessage) -> DeliveryMessage:
+    try:
+        if message.aggregate_type:
+            row = row_of(message)
+        else:  # it was published without an outbox
+            row = row_of(attrs.evolve(message, aggregate_type="-")) | {"aggregate_type": ""}
+        check_packet_size(connection, [row])
+    except RefusedByDatabaseError as error:
+        raise EventDeserializationError(message.event_type, "", str(error)) from error
+    return cast("DeliveryMessage", row)
+
+
+def _addressed(registered: Sequence[Registration], addressee: Addressee) -> Sequence[Registration]:
+    if addressee.subscriber is None:
+        return registered
+    names = {addressee.subscriber}
+    for _ in () if addressee.only_this else registered:  # one level of dependents each time
+        names |= {
+            registration.subscriber
+            for registration in registered
+            if not names.isdisjoint(registration.depends_on)
+        }
+    return [registration for registration in registered if registration.subscriber in names]
+
+
+def _queue_key(group: str, registration: Registration, message: OutboxMessage) -> str:
+    scope = message.aggregate if registration.is_ordered else (message.message_id,)
+    return hashed_key(group, registration.subscriber, *scope)

@@ -1,0 +1,411 @@
+"""Claims due queues, and recovers those whose lease has expired.
+
+A claim reads only due queues and their first deliveries, so its cost does not depend on the backlog
+or on the deliveries behind dead letters.
+
+An expired lease does not show which delivery was running, so it uses no attempt. Recovery counts a
+takeover for each claimed delivery, which fences the previous owner. It keeps a recorded start, as
+the evidence of a crash, unless an outage or a shutdown explains the expiry.
+"""
+
+import datetime as dt
+import logging
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.ports.deliveries import (
+    MAX_CLAIM_BYTES,
+    Claim,
+    ClaimedDelivery,
+    ClaimedQueue,
+    ClaimRequest,
+    DeliveryStatus,
+)
+from pragmatic_ddd_sqlalchemy.connections.outages import Outages
+from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import new_claim_token
+from pragmatic_ddd_sqlalchemy.deliveries.queues import SHUTDOWN_TOKEN, QueueRows
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows
+from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names, time_text
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    ClaimRow,
+    DeliveryReference,
+    QueuePosition,
+    QueueRow,
+    StoredTime,
+    claimed_delivery,
+    claimed_positions,
+)
+from pragmatic_ddd_sqlalchemy.durable.tables import DUE_INDEX, QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.rows import utc
+
+_logger = logging.getLogger(__name__)
+
+QUEUES_PER_WORKER = 4
+_LOCKED_WAIT = dt.timedelta(milliseconds=50)
+# A dependency wakes its dependents. They also check by themselves, in case it crashed in between.
+_MIN_DEPENDENCY_WAIT = dt.timedelta(seconds=1)
+_MAX_DEPENDENCY_WAIT = dt.timedelta(minutes=5)
+_MAX_POSTPONED_QUEUES = 200
+
+_OF_SUBSCRIBER = """FROM {indexed}
+WHERE consumer_group = :group AND subscriber = :subscriber AND event_type IN ({names})"""
+_LOCK_DUE = f"""SELECT {", ".join(column_names(QueueRow))} {_OF_SUBSCRIBER} AND due_at <= :until
+ORDER BY due_at LIMIT :limit {{skip_locked}}"""
+_NEXT_DUE = f"SELECT due_at {_OF_SUBSCRIBER} AND due_at IS NOT NULL ORDER BY due_at LIMIT 1"
+_ANY_RUNNING = f"SELECT 1 {_OF_SUBSCRIBER} AND due_at > :until AND claimed > 0 LIMIT 1"
+_ANY_WORK = f"""SELECT 1 {_OF_SUBSCRIBER}
+AND due_at IS NOT NULL AND (claimed > 0 OR due_at <= :until) LIMIT 1"""
+_EARLIEST_DUE = """(SELECT due_at FROM {indexed} WHERE consumer_group = :group
+AND subscriber = :{name} AND due_at IS NOT NULL ORDER BY due_at LIMIT 1) AS {name}"""
+_PAYLOAD_BYTES = {
+    "postgresql": "octet_length(t.payload)",
+    "mysql": "octet_length(t.payload)",
+    "sqlite": "length(CAST(t.payload AS BLOB))",
+}
+
+
+class _DeliverySize(QueuePosition):
+    payload_bytes: int | None
+
+
+class _ExpiredDelivery(DeliveryReference):
+    seq: int | None
+    takeovers: int
+    is_started: int
+
+
+class _DependentDelivery(DeliveryReference):
+    event_type: str
+    due_at: StoredTime
+
+
+class Claimer:
+    """Claims queues in the caller's transaction."""
+
+    def __init__(
+        self,
+        tables: DurableTables,
+        subscriptions: SubscriptionRows,
+        queues: QueueRows,
+        lease: dt.timedelta,
+        outages: Outages,
+        *,
+        superseder: Superseder,
+    ) -> None:
+        self._subscriptions = subscriptions
+        self._queues = queues
+        self._lease = lease
+        self._outages = outages
+        self._superseder = superseder
+        self._sql = BatchSql(tables.queues)
+        deliveries = BatchSql(tables.deliveries)
+        self._queries: dict[tuple[str, int], TableSql] = {}
+        self._take = self._sql.update("claimed claim_token due_at")
+        self._read = deliveries.select(ClaimRow, by="queue_key seq", index=QUEUE_INDEX)
+        self._sizes = deliveries.select(
+            _DeliverySize,
+            by="queue_key seq",
+            index=QUEUE_INDEX,
+            computed={"payload_bytes": _PAYLOAD_BYTES},
+        )
+        self._find = deliveries.select(DeliveryReference, by="queue_key seq", index=QUEUE_INDEX)
+        self._lock = deliveries.select(_ExpiredDelivery, by="id", skip_locked=True)
+        self._heads = deliveries.select(_DependentDelivery, by="queue_key seq", index=QUEUE_INDEX)
+        self._take_over = deliveries.update("takeovers is_started")
+
+    def claim(
+        self, connection: sa.Connection, group: Group, requests: Sequence[ClaimRequest]
+    ) -> dict[str, Claim]:
+        """Return the claim of each subscriber; see ``IDeliveryStore.claim``."""
+        # With latest_only, a queue that is not due may have a dead letter to skip.
+        plain = [request for request in requests if not request.latest_only]
+        claims = self._idle_subscribers(connection, group, plain) if len(plain) > 1 else {}
+        for request in requests:
+            if request.subscriber not in claims:
+                claims[request.subscriber] = self._claim_unless_paused(connection, group, request)
+        return claims
+
+    def has_work(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
+        """Return whether a subscriber has a claimed queue, or could claim one."""
+        is_active = group.is_active(request.subscriber)
+        if is_active and self._superseder.has_work(connection, group, request):
+            return True
+        text = _ANY_WORK if is_active else _ANY_RUNNING
+        return self._query(connection, text, group, request).first() is not None
+
+    def _idle_subscribers(
+        self, connection: sa.Connection, group: Group, requests: Sequence[ClaimRequest]
+    ) -> dict[str, Claim]:
+        """Find the active subscribers without a due queue, in one statement."""
+        names = {f"name_{index}": request.subscriber for index, request in enumerate(requests)}
+        key = _EARLIEST_DUE, len(names)
+        if key not in self._queries:
+            # Not a correlated subquery, for which MySQL would sort all queues of a subscriber.
+            columns = ", ".join(_EARLIEST_DUE.replace("{name}", name) for name in names)
+            self._queries[key] = self._sql.query(f"SELECT {columns}", DUE_INDEX)
+        query = self._queries[key].on(connection)
+        due_times = query.execute(connection, {"group": group.name, **names}).one()
+        return {
+            subscriber: Claim(next_in=None if due_at is None else utc(due_at) - group.now)
+            for subscriber, due_at in zip(names.values(), due_times, strict=True)
+            if group.is_active(subscriber) and (due_at is None or utc(due_at) > group.now)
+        }
+
+    def _claim_unless_paused(
+        self, connection: sa.Connection, group: Group, request: ClaimRequest
+    ) -> Claim:
+        if group.is_paused(request.subscriber):
+            return Claim(is_paused=True)
+        if (probe_at := group.probe_at(request.subscriber)) is None:
+            return self._claim(connection, group, request)
+        if probe_at > group.now:
+            return Claim(is_paused=True, next_in=probe_at - group.now)
+        claim = self._claim(connection, group, attrs.evolve(request, limit=1))
+        for queue in claim.queues:
+            queue.is_probe = self._subscriptions.take_probe(
+                connection, request.subscriber, group.now, group.now + self._lease
+            )
+            if not queue.is_probe:
+                self._queues.release(connection, group, [queue])
+                return Claim(is_paused=True)
+        return attrs.evolve(claim, is_paused=True)
+
+    def _claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
+        may_unblock_more = self._superseder.unblock(connection, group, request)
+        due = as_rows(QueueRow, self._query(connection, _LOCK_DUE, group, request))
+        expired = [queue for queue in due if queue["claim_token"]]
+        held = {(claim.key, claim.claim_token) for claim in request.held}
+        own = {
+            queue["queue_key"]
+            for queue in expired
+            if (queue["queue_key"], queue["claim_token"]) in held
+        }
+        self._queues.postpone(connection, dict.fromkeys(own, group.now + self._lease))
+        abandoned = [queue for queue in expired if queue["queue_key"] not in own]
+        self._recover(connection, group, abandoned)
+        unclaimed = [queue for queue in due if not queue["claim_token"]]
+        shares = _shares(self._superseder.skip_in(connection, group, request, unclaimed), request)
+        shares = self._within_byte_limit(connection, shares)
+        claimed = self._take_queues(connection, group, request, shares)
+        if may_unblock_more or len(shares) < len(due):
+            return Claim(queues=claimed, next_in=dt.timedelta())
+        next_due = self._query(connection, _NEXT_DUE, group, request).scalar()
+        if next_due is None:
+            return Claim(queues=claimed)
+        next_in = utc(next_due) - group.now
+        if next_in <= dt.timedelta():  # beyond the limit, or locked by another transaction
+            next_in = dt.timedelta() if len(due) == request.limit else _LOCKED_WAIT
+        return Claim(queues=claimed, next_in=next_in)
+
+    def _within_byte_limit(
+        self, connection: sa.Connection, shares: list[QueueRow]
+    ) -> list[QueueRow]:
+        """Shorten the shares before their payloads are loaded."""
+        positions = _positions(shares)
+        if len(positions) <= 1:
+            return shares
+        sizes = {
+            (row["queue_key"], row["seq"]): row["payload_bytes"]
+            for row in self._sizes.fetch(connection, positions)
+        }
+        total_bytes = 0
+        for index, share in enumerate(shares):
+            for offset in range(share["claimed"]):
+                total_bytes += sizes.get((share["queue_key"], share["head"] + offset)) or 0
+                if total_bytes >= MAX_CLAIM_BYTES:
+                    share["claimed"] = offset + 1
+                    return shares[: index + 1]
+        return shares
+
+    def _take_queues(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        request: ClaimRequest,
+        queues: Sequence[QueueRow],
+    ) -> list[ClaimedQueue]:
+        found = self._read.fetch(connection, _positions(queues))
+        rows = {(row["queue_key"], row["seq"]): row for row in found}
+        waiting = self._waiting_for_dependencies(connection, group, request, found)
+        token = new_claim_token(group.now)
+        claimed = []
+        outdated = []
+        parked = {}
+        for queue in queues:
+            key = queue["queue_key"]
+            if deliveries := self._runnable(connection, group, request, queue, rows, waiting):
+                claimed.append(
+                    ClaimedQueue(
+                        key=key,
+                        subscriber=request.subscriber,
+                        claim_token=token,
+                        deliveries=deliveries,
+                    )
+                )
+            elif (head := rows.get((key, queue["head"]))) and head["id"] in waiting:
+                parked[key] = _next_dependency_check(head, group.now)
+            else:
+                outdated.append(queue)
+        lease = {"claim_token": token, "due_at": time_text(connection, group.now + self._lease)}
+        taken = [
+            {"queue_key": claim.key, "claimed": len(claim.deliveries), **lease} for claim in claimed
+        ]
+        self._take.execute(connection, taken)
+        self._queues.postpone(connection, parked)
+        self._queues.reschedule(connection, outdated)
+        if parked and not claimed:
+            self._postpone_waiting_queues(connection, group, request)
+        return claimed
+
+    def _postpone_waiting_queues(
+        self, connection: sa.Connection, group: Group, request: ClaimRequest
+    ) -> None:
+        """Look beyond the limit, which is 1 for an idle subscriber: more are likely to wait."""
+        wide_request = attrs.evolve(request, limit=_MAX_POSTPONED_QUEUES)
+        positions = [
+            QueuePosition(queue_key=queue["queue_key"], seq=queue["head"])
+            for queue in as_rows(QueueRow, self._query(connection, _LOCK_DUE, group, wide_request))
+            if not queue["claim_token"]
+        ]
+        heads = self._heads.fetch(connection, positions)
+        waiting = self._waiting_for_dependencies(connection, group, request, heads)
+        next_checks = {
+            head["queue_key"]: _next_dependency_check(head, group.now)
+            for head in heads
+            if head["id"] in waiting
+        }
+        self._queues.postpone(connection, next_checks)
+
+    def _waiting_for_dependencies(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        request: ClaimRequest,
+        rows: Sequence[_DependentDelivery],
+    ) -> set[int]:
+        needs = [
+            (row["id"], row["message_id"], name)
+            for row in rows
+            for name in request.dependencies.get(row["event_type"], ())
+        ]
+        message_ids = (message_id for _, message_id, _ in needs)
+        unfinished = self._queues.unfinished(connection, group.name, message_ids)
+        return {row_id for row_id, message_id, name in needs if (message_id, name) in unfinished}
+
+    def _runnable(  # noqa: PLR0917  # the state of one claim
+        self,
+        connection: sa.Connection,
+        group: Group,
+        request: ClaimRequest,
+        queue: QueueRow,
+        rows: Mapping[tuple[str, int | None], ClaimRow],
+        waiting: set[int],
+    ) -> list[ClaimedDelivery]:
+        """Return a queue's deliveries up to the first that cannot run now."""
+        found: list[ClaimedDelivery] = []
+        for seq in range(queue["head"], queue["head"] + queue["claimed"]):
+            if (
+                (row := rows.get((queue["queue_key"], seq))) is None
+                or row["status"] == DeliveryStatus.FAILED
+                or row["event_type"] not in request.dependencies
+                or row["id"] in waiting
+                # It could be superseded while its predecessor runs.
+                or (found and row["event_type"] in request.latest_only)
+                or utc(row["due_at"]) > group.now
+            ):
+                break
+            try:
+                found.append(claimed_delivery(row))
+            except (TypeError, ValueError) as error:  # edited by hand or by another program
+                if not found:
+                    _logger.exception("delivery %s is unreadable, and is dead-lettered", row["id"])
+                    self._queues.fail(connection, group.now, row, f"unreadable row: {error}")
+                break
+        return found
+
+    def _recover(self, connection: sa.Connection, group: Group, queues: Sequence[QueueRow]) -> None:
+        if not queues:
+            return
+        found = self._find.fetch(connection, _positions(queues))
+        locked = {row["id"]: row for row in self._lock.fetch(connection, found)}
+        # A second handler would only wait for the locks of the first, and occupy a worker.
+        running = {row["queue_key"] for row in found if row["id"] not in locked}
+        had_outage = self._outages.occurred_within(2 * self._lease.total_seconds())
+        excused = {
+            queue["queue_key"]
+            for queue in queues
+            if had_outage or queue["claim_token"] == SHUTDOWN_TOKEN
+        }
+        changes = [
+            {
+                "id": row["id"],
+                "takeovers": row["takeovers"] + 1,
+                "is_started": 0 if row["queue_key"] in excused else row["is_started"],
+            }
+            for row in locked.values()
+            if row["queue_key"] not in running
+        ]
+        self._take_over.execute(connection, changes)
+        self._queues.postpone(connection, dict.fromkeys(running, group.now + self._lease))
+        recovered = [queue for queue in queues if queue["queue_key"] not in running]
+        self._queues.reschedule(connection, recovered)
+        name = queues[0]["subscriber"]
+        if changes:
+            _logger.warning(
+                "subscriber %r: taking over %d event(s) whose lease has expired", name, len(changes)
+            )
+        if running:
+            _logger.warning(
+                "subscriber %r: %d aggregate(s) wait for the open transaction of an unresponsive "
+                "process; stop that process, or terminate its database session",
+                name,
+                len(running),
+            )
+
+    def _query(
+        self, connection: sa.Connection, text: str, group: Group, request: ClaimRequest
+    ) -> "sa.CursorResult[*tuple[Any, ...]]":
+        names = {f"name_{index}": name for index, name in enumerate(request.dependencies)}
+        if (query := self._queries.get((text, len(names)))) is None:
+            listed = text.replace("{names}", ", ".join(f":{name}" for name in names))
+            query = self._queries[text, len(names)] = self._sql.query(listed, DUE_INDEX)
+        is_aware = connection.dialect.name == "postgresql"
+        parameters = {
+            "group": group.name,
+            "subscriber": request.subscriber,
+            "until": group.now if is_aware else time_text(connection, group.now),
+            "limit": request.limit,
+            **names,
+        }
+        return query.on(connection).execute(connection, parameters)
+
+
+def _shares(queues: Sequence[QueueRow], request: ClaimRequest) -> list[QueueRow]:
+    """Divide the limit among enough queues to keep all workers busy, and set their ``claimed``."""
+    breadth = min(len(queues), request.concurrency * QUEUES_PER_WORKER)
+    depth = math.ceil(request.limit / max(breadth, 1))
+    left = request.limit
+    shares = []
+    for queue in queues:
+        if left <= 0:
+            break
+        share = queue.copy()
+        share["claimed"] = min(queue["tail"] - queue["head"], depth, left)
+        shares.append(share)
+        left -= share["claimed"]
+    return shares
+
+
+def _next_dependency_check(head: _DependentDelivery, now: dt.datetime) -> dt.datetime:
+    age = now - utc(head["due_at"])
+    return now + min(max(age, _MIN_DEPENDENCY_WAIT), _MAX_DEPENDENCY_WAIT)
+
+
+def _positions(queues: Sequence[QueueRow]) -> list[QueuePosition]:
+    return [position for queue in queues for position in claimed_positions(queue)]

@@ -1,0 +1,526 @@
+"""Locks, reschedules, renews and releases queues.
+
+The queue's row is the lock for its deliveries: every change takes it first, except the update that
+marks a delivery as DONE. That one is in the handler's transaction, at any isolation level, so it
+must not touch a row that others update. ``head`` therefore lags until the queue is released.
+
+Nothing here waits for a lock, so that one stalled transaction does not hold up other queues.
+
+Deliveries are read without locks. If a MySQL proxy has dropped READ COMMITTED, that snapshot can be
+older than a queue's lock, so it is verified before a queue is deleted, shortened or blocked.
+"""
+
+import datetime as dt
+import json
+import sys
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TypedDict
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import ClaimLostError
+from pragmatic_ddd.ports.deliveries import (
+    ClaimedDelivery,
+    ClaimedQueue,
+    DeliveryResult,
+    DeliveryStatus,
+)
+from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH
+from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
+    OPERATOR_PRIORITY,
+    lease_extension,
+    original_token,
+    revoked_index,
+    revoked_token,
+)
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
+    BatchQuery,
+    BatchSql,
+    Values,
+    as_rows,
+    column_names,
+    time_text,
+)
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, database_time
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    DeliveryAttempts,
+    DeliveryId,
+    QueueKey,
+    QueuePosition,
+    QueueRow,
+    StoredTime,
+)
+from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.rows import as_json, truncated, utc
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+
+MAX_TRACEBACK_LENGTH = 20_000
+# Replaces the claim token of a process that has shut down during a handler, or has stopped it for
+# an operator. It is in the queue's row, because the handler's transaction may have locked the
+# delivery.
+SHUTDOWN_TOKEN = "shutdown"  # noqa: S105  # not a secret
+_MAX_GAP_DISTANCE = 10_000
+
+_FIRST = """
+SELECT queue_key, seq, event_type, status, due_at FROM {indexed}
+WHERE queue_key = :queue_key AND seq >= :head ORDER BY seq LIMIT 1
+"""
+# FOR UPDATE reads the latest version of `t`, but does not apply to a subquery. Every change that
+# adds a delivery or unblocks one also changes one of these columns.
+_CHECK_SNAPSHOT = """
+SELECT t.queue_key, NOT EXISTS (
+    SELECT 1 FROM {table} AS seen WHERE seen.queue_key = t.queue_key
+        AND seen.head = t.head AND seen.tail = t.tail AND seen.due_at <=> t.due_at
+) AS is_outdated
+FROM {keys} STRAIGHT_JOIN {table} AS t FORCE INDEX (PRIMARY) ON t.queue_key = b.queue_key
+FOR UPDATE /*!80001 OF t */
+"""
+# NOT IN, so that the planner cannot choose the index on the status.
+_FENCE = "takeovers = :takeovers AND status NOT IN ('DONE', 'SKIPPED', 'FAILED')"
+_DONE = """SET status = 'DONE', status_at = {now}, seq = NULL, payload = NULL, headers = NULL,
+    last_error = NULL, traceback = NULL, saga_key = NULL"""
+# A replica that is promoted while it lags gives the lost ids to other deliveries, so a write
+# without the queue's lock also checks the queue and the message. SUBSTR keeps the planner from
+# choosing the queue's index.
+_IS_THIS_DELIVERY = "id = :id AND message_id = :message_id AND SUBSTR(queue_key, 1) = :queue_key"
+
+
+class _Head(QueuePosition):
+    event_type: str
+    status: str
+    due_at: StoredTime
+
+
+class _SnapshotCheck(QueueKey):
+    is_outdated: int
+
+
+class _DeliveryOfMessage(TypedDict):
+    message_id: str
+    consumer_group: str
+    subscriber: str
+    queue_key: str
+    seq: int | None
+
+
+class _DeliveryState(DeliveryId):
+    message_id: str
+    status: str
+
+
+class _VersionedDelivery(DeliveryId):
+    headers: str
+    aggregate_version: int
+    event_index: int
+
+
+class QueueRows:
+    """Changes queues and their deliveries in the caller's transaction."""
+
+    def __init__(self, tables: DurableTables) -> None:
+        self._deliveries = tables.deliveries
+        queues = BatchSql(tables.queues)
+        deliveries = BatchSql(tables.deliveries)
+        self._lock = queues.select(QueueRow, by="queue_key", skip_locked=True)
+        self._find = queues.select(QueueKey, by="queue_key")
+        self._reschedule = queues.update("head event_type due_at claimed claim_token")
+        self._make_due = queues.update("head due_at claimed claim_token")
+        source = {"keys": queues.source("mysql", "queue_key")}
+        self._check_snapshot = BatchQuery(
+            TableSql(tables.queues, {"mysql": _CHECK_SNAPSHOT}, source), _SnapshotCheck
+        )
+        self._postpone = queues.update("due_at")
+        self._set_token = queues.update("claim_token")
+        self._revoke = queues.update("claim_token due_at")
+        self._delete = queues.delete()
+        self._heads = deliveries.select(_Head, by="queue_key seq", index=QUEUE_INDEX)
+        self._first = deliveries.query(_FIRST, QUEUE_INDEX)
+        self._of_messages = deliveries.select(
+            _DeliveryOfMessage, by="message_id", index=MESSAGE_INDEX
+        )
+        self._lock_deliveries = deliveries.select(DeliveryAttempts, by="id", skip_locked=True)
+        self._find_deliveries = deliveries.select(DeliveryId, by="id")
+        self._states = deliveries.select(_DeliveryState, by="id")
+        self._fail = deliveries.update(
+            "status status_at attempts failures is_started due_at last_error traceback saga_key"
+        )
+        by_id = f"WHERE {_IS_THIS_DELIVERY} AND {_FENCE}"
+        self._complete = _batch_completion(deliveries)
+        self._complete_one = TableSql.portable(
+            tables.deliveries, f"UPDATE {{table}} {_DONE} {by_id}"
+        )
+        self._start = TableSql.portable(
+            tables.deliveries, f"UPDATE {{table}} SET is_started = 1 {by_id}"
+        )
+
+    def lock(
+        self, connection: sa.Connection, keys: Collection[str]
+    ) -> tuple[dict[str, QueueRow], set[str]]:
+        """Return the queues that could be locked, and the keys that another transaction holds."""
+        locked = {row["queue_key"]: row for row in self._lock.fetch(connection, _keyed(keys))}
+        busy = self._find.fetch(connection, _keyed(key for key in keys if key not in locked))
+        return locked, {row["queue_key"] for row in busy}
+
+    def reschedule(
+        self,
+        connection: sa.Connection,
+        queues: Collection[QueueRow],
+        finished: Mapping[str, int] | None = None,
+    ) -> set[str]:
+        """Make locked queues unclaimed and due with their first delivery. Delete empty ones.
+
+        Args:
+            connection: The transaction that has locked the queues.
+            queues: The queues.
+            finished: By queue key, how many deliveries the owner has marked as DONE. This is
+                checked, because a failover may have lost those commits.
+
+        Returns:
+            The keys of the deleted queues.
+        """
+        expected = {
+            queue["queue_key"]: queue["head"] + (finished or {}).get(queue["queue_key"], 0)
+            for queue in queues
+        }
+        heads = self._find_heads(connection, queues, expected)
+        outdated = self._outdated(connection, queues, expected, heads)
+        changes = [
+            {
+                "queue_key": key,
+                "head": head["seq"],
+                "event_type": head["event_type"],
+                "due_at": None
+                if head["status"] == DeliveryStatus.FAILED
+                else time_text(connection, utc(head["due_at"])),
+                "claimed": 0,
+                "claim_token": None,
+            }
+            for key, head in heads.items()
+            if key not in outdated
+        ]
+        self._reschedule.execute(connection, changes)
+        self._leave_to_next_claim(
+            connection, [queue for queue in queues if queue["queue_key"] in outdated]
+        )
+        empty = expected.keys() - heads.keys() - outdated
+        self._delete.execute(connection, _keyed(empty))
+        return empty
+
+    def postpone(self, connection: sa.Connection, due: dict[str, dt.datetime]) -> None:
+        """Set the due time of locked queues, by key."""
+        rows = [{"queue_key": key, "due_at": time_text(connection, at)} for key, at in due.items()]
+        self._postpone.execute(connection, rows)
+
+    def unfinished(
+        self, connection: sa.Connection, group: str, message_ids: Iterable[str]
+    ) -> dict[tuple[str, str], str]:
+        """Return the queue key of each unfinished delivery, by message id and subscriber."""
+        ids = [{"message_id": message_id} for message_id in set(message_ids)]
+        return {
+            (row["message_id"], row["subscriber"]): row["queue_key"]
+            for row in self._of_messages.fetch(connection, ids)
+            if row["consumer_group"] == group and row["seq"] is not None
+        }
+
+    def complete(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
+        """Mark deliveries with equal ``takeovers`` as DONE, or raise ``ClaimLostError``."""
+        first = deliveries[0]
+        parameters = _identity_of(first)
+        statement = self._complete_one
+        if len(deliveries) > 1:
+            statement = self._complete
+            parameters["batch"] = as_json([_identity_of(delivery) for delivery in deliveries])
+        if statement.on(connection).execute(connection, parameters).rowcount != len(deliveries):
+            raise ClaimLostError(
+                f"the delivery of event {first.message.message_id} was taken over or removed, or "
+                "the handler's session uses another durable_delivery table"
+            )
+
+    def mark_started(self, connection: sa.Connection, delivery: ClaimedDelivery) -> bool:
+        """See ``IDeliveryStore.mark_started``."""
+        parameters = _identity_of(delivery)
+        return self._start.on(connection).execute(connection, parameters).rowcount == 1
+
+    def renew(
+        self, connection: sa.Connection, claims: Sequence[ClaimedQueue], until: dt.datetime
+    ) -> dict[ClaimedQueue, bool]:
+        """Extend leases. Return whether each claim still holds, unless its queue is locked."""
+        locked, busy = self.lock(connection, {claim.key for claim in claims})
+        holds = {claim: _holds(claim, locked) for claim in claims if claim.key not in busy}
+        tokens = {claim: locked[claim.key]["claim_token"] for claim in holds if holds[claim]}
+        due = {claim.key: until + lease_extension(token) for claim, token in tokens.items()}
+        self.postpone(connection, due)
+        for claim, token in tokens.items():
+            if revoked_index(token) == claim.finished:
+                claim.is_revoked = True
+        self._notice_skips(connection, [claim for claim in holds if not holds[claim]])
+        return holds
+
+    def revoke(
+        self, connection: sa.Connection, queue: QueueRow, index: int, lease_end: dt.datetime
+    ) -> None:
+        """Ask the holder of a locked queue to stop the claim's delivery at ``index``."""
+        token = revoked_token(queue["claim_token"] or "", index)
+        if token != queue["claim_token"]:
+            due_at = time_text(connection, lease_end + OPERATOR_PRIORITY)
+            row = {"queue_key": queue["queue_key"], "claim_token": token, "due_at": due_at}
+            self._revoke.execute(connection, [row])
+
+    def abandon(
+        self, connection: sa.Connection, claims: Sequence[ClaimedQueue]
+    ) -> list[ClaimedQueue]:
+        """See ``IDeliveryStore.abandon``. Return the claims whose queues are locked."""
+        locked, busy = self.lock(connection, {claim.key for claim in claims})
+        rows = [
+            {"queue_key": claim.key, "claim_token": SHUTDOWN_TOKEN}
+            for claim in claims
+            if _holds(claim, locked)
+        ]
+        self._set_token.execute(connection, rows)
+        return [claim for claim in claims if claim.key in busy]
+
+    def release(
+        self, connection: sa.Connection, group: Group, claims: Sequence[ClaimedQueue]
+    ) -> list[ClaimedQueue]:
+        """See ``IDeliveryStore.release``."""
+        waiting = self._dependent_queues(connection, group, claims)
+        to_wake = {key for keys in waiting.values() for key in keys}
+        locked, busy = self.lock(connection, {claim.key for claim in claims} | to_wake)
+        own = [claim for claim in claims if _holds(claim, locked)]
+        unrecorded = self._record(connection, group.now, own)
+        changed = {key for key in to_wake if key in locked and not locked[key]["claim_token"]}
+        finished = {}
+        for claim in own:
+            if claim in unrecorded:
+                busy.add(claim.key)
+                continue
+            if self._leave_to_operator(connection, group.now, locked[claim.key]):
+                continue
+            finished[claim.key] = claim.finished
+            if claim.result is not None and claim.result.is_gap:
+                self._fill_gap(connection, group.now, claim, locked[claim.key])
+            changed.add(claim.key)
+        deleted = self.reschedule(connection, [locked[key] for key in changed], finished)
+        for claim in claims:
+            claim.is_drained = claim.key in deleted
+        return [
+            claim for claim in claims if not busy.isdisjoint([claim.key, *waiting.get(claim, ())])
+        ]
+
+    def fail(
+        self, connection: sa.Connection, now: dt.datetime, row: DeliveryAttempts, error: str
+    ) -> None:
+        """Dead-letter the first delivery of a locked queue, without an attempt."""
+        result = DeliveryResult(status=DeliveryStatus.FAILED, error=error)
+        self._fail.execute(connection, [_failure(connection, now, row, result)])
+
+    def _notice_skips(self, connection: sa.Connection, lost: Sequence[ClaimedQueue]) -> None:
+        """Revoke the claims whose running delivery was skipped after their lease had expired."""
+        running = {
+            (delivery.id, delivery.message.message_id): claim
+            for claim in lost
+            for delivery in claim.deliveries[claim.finished :][:1]
+        }
+        for row in self._states.fetch(connection, [DeliveryId(id=row_id) for row_id, _ in running]):
+            claim = running.get((row["id"], row["message_id"]))
+            if claim is not None and row["status"] == DeliveryStatus.SKIPPED:
+                claim.is_revoked = True
+
+    def _leave_to_operator(
+        self, connection: sa.Connection, now: dt.datetime, queue: QueueRow
+    ) -> bool:
+        """End the lease of a revoked claim, unless its delivery has finished after all."""
+        index = revoked_index(queue["claim_token"])
+        if index is None:
+            return False
+        position = QueuePosition(queue_key=queue["queue_key"], seq=queue["head"] + index)
+        if not self._heads.fetch(connection, [position]):
+            return False
+        self.revoke(connection, queue | {"claim_token": SHUTDOWN_TOKEN}, index, now)
+        return True
+
+    def _find_heads(
+        self, connection: sa.Connection, queues: Collection[QueueRow], expected: Mapping[str, int]
+    ) -> dict[str, _Head]:
+        """Return the first unfinished delivery of each queue that has one."""
+        positions = [
+            QueuePosition(queue_key=queue["queue_key"], seq=seq)
+            for queue in queues
+            for seq in range(queue["head"], min(expected[queue["queue_key"]] + 1, queue["tail"]))
+        ]
+        heads: dict[str, _Head] = {}
+        for row in sorted(self._heads.fetch(connection, positions), key=lambda row: row["seq"]):
+            heads.setdefault(row["queue_key"], row)
+        for queue in queues:
+            key = queue["queue_key"]
+            # An operator, or an owner that then crashed, has finished the expected delivery.
+            if key not in heads and expected[key] < queue["tail"]:
+                for row in as_rows(_Head, self._first.on(connection).execute(connection, queue)):
+                    heads[key] = row
+        return heads
+
+    def _outdated(
+        self,
+        connection: sa.Connection,
+        queues: Collection[QueueRow],
+        expected: Mapping[str, int],
+        heads: Mapping[str, _Head],
+    ) -> set[str]:
+        """Return the queues whose first delivery the snapshot may have missed or misjudged.
+
+        It costs a statement only for a dead letter, or if the expected delivery was not found.
+        """
+        if not self._check_snapshot.sql.is_for(connection):
+            return set()
+        doubtful = []
+        for queue in queues:
+            key = queue["queue_key"]
+            if (head := heads.get(key)) is None:
+                is_doubtful = expected[key] < queue["tail"]
+            else:
+                is_doubtful = head["seq"] > expected[key] or head["status"] == DeliveryStatus.FAILED
+            if is_doubtful:
+                doubtful.append(key)
+        checks = self._check_snapshot.fetch(connection, _keyed(doubtful))
+        return {row["queue_key"] for row in checks if row["is_outdated"]}
+
+    def _leave_to_next_claim(self, connection: sa.Connection, queues: Sequence[QueueRow]) -> None:
+        """Make queues unclaimed and due now. A claim reschedules them with a newer snapshot."""
+        if not queues:
+            return
+        now = time_text(connection, database_time(connection, self._deliveries))
+        unclaimed = {"due_at": now, "claimed": 0, "claim_token": None}
+        self._make_due.execute(connection, [{**queue, **unclaimed} for queue in queues])
+
+    def _record(
+        self, connection: sa.Connection, now: dt.datetime, claims: Sequence[ClaimedQueue]
+    ) -> set[ClaimedQueue]:
+        """Record results. Return the claims of which another transaction has locked a delivery."""
+        owners = {
+            delivery.id: (claim, delivery)
+            for claim in claims
+            if (count := claim.unmarked or int(claim.result is not None))
+            for delivery in claim.deliveries[claim.finished : claim.finished + count]
+        }
+        ids = [DeliveryId(id=row_id) for row_id in owners]
+        rows = {row["id"]: row for row in self._lock_deliveries.fetch(connection, ids)}
+        not_locked = [key for key in ids if key["id"] not in rows]
+        busy = {owners[row["id"]][0] for row in self._find_deliveries.fetch(connection, not_locked)}
+        failures = []
+        for row in rows.values():
+            claim, delivery = owners[row["id"]]
+            if claim in busy or row["seq"] is None:  # a commit that raised may have succeeded
+                continue
+            if claim.result is None:
+                parameters = _identity_of(delivery)
+                self._complete_one.on(connection).execute(connection, parameters)
+            else:
+                failures.append(_failure(connection, now, row, claim.result))
+        self._fail.execute(connection, failures)
+        return busy
+
+    def _fill_gap(
+        self, connection: sa.Connection, now: dt.datetime, claim: ClaimedQueue, queue: QueueRow
+    ) -> None:
+        """Move a late event to the front, since the watermark inbox waits for it."""
+        table = self._deliveries
+        failed = claim.deliveries[claim.finished]
+        queued = sa.select(*table.c[column_names(_VersionedDelivery)]).where(
+            table.c.queue_key == claim.key,
+            table.c.seq.between(queue["head"], queue["head"] + _MAX_GAP_DISTANCE),
+            table.c.aggregate_version > 0,
+        )
+        rows = as_rows(_VersionedDelivery, connection.execute(queued))
+        places = {row["id"]: _place_of(row) for row in rows}
+        late = min(places, key=places.__getitem__, default=failed.id)
+        if failed.id in places and places[late] < places[failed.id]:
+            queue["head"] -= 1
+            connection.execute(sa.update(table).filter_by(id=late).values(seq=queue["head"]))
+            retry = {"status": DeliveryStatus.RETRYING.value, "attempts": failed.attempts}
+            waiting = sa.update(table).where(table.c.id == failed.id, table.c.seq.is_not(None))
+            connection.execute(waiting.values(due_at=now, **retry))
+
+    def _dependent_queues(
+        self, connection: sa.Connection, group: Group, claims: Sequence[ClaimedQueue]
+    ) -> dict[ClaimedQueue, set[str]]:
+        """Return the keys of the queues that may be waiting for each claim."""
+        dependents = group.dependents()
+        wanted = {
+            claim: [
+                (delivery.message.message_id, name)
+                for delivery in claim.deliveries[: claim.finished + claim.unmarked]
+                for name in dependents[claim.subscriber]
+            ]
+            for claim in claims
+            if claim.subscriber in dependents
+        }
+        ids = (message_id for pairs in wanted.values() for message_id, _ in pairs)
+        keys = self.unfinished(connection, group.name, ids)
+        return {
+            claim: {keys[pair] for pair in pairs if pair in keys} for claim, pairs in wanted.items()
+        }
+
+
+def _batch_completion(deliveries: BatchSql) -> TableSql:
+    """Return the statement that marks a batch as DONE, and reads it by the primary key."""
+    columns = "id queue_key message_id"
+    postgresql = deliveries.source("postgresql", columns)
+    sqlite = deliveries.source("sqlite", columns)
+    # IS TRUE keeps the planner from making this a join.
+    is_listed = "(queue_key || message_id IN (SELECT b.queue_key || b.message_id FROM {})) IS TRUE"
+    texts = {
+        "postgresql": f"UPDATE {{table}} {_DONE} "
+        f"WHERE id = ANY (ARRAY(SELECT b.id FROM {postgresql})) "
+        f"AND {is_listed.format(postgresql)} AND {_FENCE}",
+        "mysql": f"UPDATE {deliveries.source('mysql', columns)} "
+        f"STRAIGHT_JOIN {{table}} AS t FORCE INDEX (PRIMARY) ON t.id = b.id {_DONE} "
+        f"WHERE t.queue_key = b.queue_key AND t.message_id = b.message_id AND {_FENCE}",
+        "sqlite": f"UPDATE {{table}} {_DONE} WHERE id IN (SELECT b.id FROM {sqlite}) "
+        f"AND {is_listed.format(sqlite)} AND {_FENCE}",
+    }
+    return TableSql(deliveries.table, texts)
+
+
+def _identity_of(delivery: ClaimedDelivery) -> dict[str, object]:
+    return {
+        "id": delivery.id,
+        "queue_key": delivery.queue_key,
+        "message_id": delivery.message.message_id,
+        "takeovers": delivery.takeovers,
+    }
+
+
+def _holds(claim: ClaimedQueue, locked: Mapping[str, QueueRow]) -> bool:
+    queue = locked.get(claim.key)
+    return queue is not None and original_token(queue["claim_token"]) == claim.claim_token
+
+
+def _place_of(row: _VersionedDelivery) -> tuple[int, int, int]:
+    try:
+        epoch = int(json.loads(row["headers"]).get(AGGREGATE_EPOCH, 0))
+    except (AttributeError, TypeError, ValueError):  # its own attempt reports that
+        epoch = sys.maxsize
+    return epoch, row["aggregate_version"], row["event_index"]
+
+
+def _keyed(keys: Iterable[str]) -> list[QueueKey]:
+    return [QueueKey(queue_key=key) for key in keys]
+
+
+def _failure(
+    connection: sa.Connection, now: dt.datetime, row: DeliveryAttempts, result: DeliveryResult
+) -> Values:
+    is_dead = result.status is DeliveryStatus.FAILED
+    return {
+        "id": row["id"],
+        "status": result.status.value,
+        "status_at": time_text(connection, now if is_dead else utc(row["status_at"])),
+        "attempts": row["attempts"] + result.counted,
+        "failures": row["failures"] + 1,
+        "is_started": 0,
+        "due_at": time_text(connection, now + result.retry_in),
+        "last_error": truncated(result.error, MAX_ERROR_LENGTH),
+        "traceback": truncated(result.traceback[-MAX_TRACEBACK_LENGTH:], MAX_TRACEBACK_LENGTH),
+        "saga_key": result.saga_key,
+    }

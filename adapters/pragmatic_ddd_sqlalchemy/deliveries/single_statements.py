@@ -1,0 +1,264 @@
+"""Stores, claims and releases in one statement each, on PostgreSQL (ADR 0036).
+
+A statement declines everything but the common case, and the store then runs a transaction: for a
+duplicate, a late event, a changed subscription, a failure, a probe, a dependency, an expired lease
+or a race.
+"""
+
+import datetime as dt
+import itertools
+from collections.abc import Collection, Sequence
+from typing import NamedTuple, TypedDict
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.deliveries import (
+    MAX_CLAIM_BYTES,
+    Claim,
+    ClaimedQueue,
+    ClaimRequest,
+    Stored,
+)
+from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
+from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import new_claim_token
+from pragmatic_ddd_sqlalchemy.deliveries.claims import QUEUES_PER_WORKER
+from pragmatic_ddd_sqlalchemy.deliveries.doubtful_claims import DoubtfulClaims
+from pragmatic_ddd_sqlalchemy.deliveries.late_events import (
+    FirstDelivery,
+    first_deliveries,
+    late_in_batch,
+)
+from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery, NewQueue
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
+from pragmatic_ddd_sqlalchemy.dialects import delivery_sql
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names
+from pragmatic_ddd_sqlalchemy.dialects.dialect import render
+from pragmatic_ddd_sqlalchemy.dialects.replanned_sql import ReplannedSql
+from pragmatic_ddd_sqlalchemy.durable.rows import ClaimRow, DeliveryReference, claimed_delivery
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.durable.transactions import suspension_marker
+from pragmatic_ddd_sqlalchemy.rows import as_json
+
+_EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
+# The server holds a statement's parameters in memory several times over.
+_MAX_STORE_CHARACTERS = 2_000_000
+_COMPUTED_COLUMNS = ("seq", "created_at", "status_at", "due_at")
+
+
+class _StoreRow(DeliveryReference):
+    """A claimed delivery. Without any, there is one row whose other columns are NULL."""
+
+    is_stored: bool
+
+
+class _PollRow(ClaimRow):
+    """A claimed delivery. A subscriber without any has one row whose ``place`` is NULL."""
+
+    subscriber: str
+    is_paused: bool
+    is_probing: bool
+    next_in: float | None
+    place: int | None
+
+
+class _ReleaseRow(TypedDict):
+    queue_key: str | None
+    is_drained: bool
+
+
+class Polled(NamedTuple):
+    """The result of the claim statement.
+
+    Attributes:
+        claims: By subscriber. Those that are missing need a transaction.
+        unreadable: Claimed queues that must be released, so that a transaction can examine them.
+    """
+
+    claims: dict[str, Claim]
+    unreadable: list[ClaimedQueue]
+
+
+class SingleStatements:
+    """The statements of one consumer group. They need no transaction. Thread-safe."""
+
+    def __init__(
+        self,
+        tables: DurableTables,
+        outbox: sa.Table | None,
+        group: str,
+        lease: dt.timedelta,
+        appender: Appender,
+    ) -> None:
+        self._group = group
+        self._lease = lease
+        self._appender = appender
+        self.in_doubt = DoubtfulClaims(tables.queues, lease)
+        named_tables = {
+            "{subscriptions}": tables.subscriptions,
+            "{queues}": tables.queues,
+            "{deliveries}": tables.deliveries,
+        }
+        if outbox is not None:
+            named_tables["{outbox}"] = outbox
+        given = [name for name in column_names(NewDelivery) if name not in _COMPUTED_COLUMNS]
+        fragments = {
+            "was_sent": "false" if outbox is None else delivery_sql.WAS_SENT,
+            "new_queues": _source(tables.queues, column_names(NewQueue), ":queues"),
+            "new_deliveries": _source(tables.deliveries, [*given, "seq", "due_at"], ":deliveries"),
+            "first_deliveries": _source(tables.deliveries, column_names(FirstDelivery), ":first"),
+            "given_columns": ", ".join(given),
+            "claim_columns": ", ".join(column_names(ClaimRow)),
+            "suspension_marker": suspension_marker(lease),
+            "max_queues": str(MAX_BATCH_SIZE),
+            "max_bytes": str(MAX_CLAIM_BYTES),
+            **delivery_sql.FRAGMENTS,
+        }
+
+        def rendered(text: str) -> str:
+            return render(text, fragments).text
+
+        self._store = ReplannedSql[_StoreRow](rendered(delivery_sql.STORE), named_tables)
+        self._claim = ReplannedSql[_PollRow](rendered(delivery_sql.CLAIM), named_tables)
+        self._release = ReplannedSql[_ReleaseRow](rendered(delivery_sql.RELEASE), named_tables)
+
+    def store(
+        self,
+        connection: sa.Connection,
+        expected: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+    ) -> Stored | None:
+        """Store events if all are new and the subscriptions are as expected; otherwise none.
+
+        Raises:
+            IntegrityError: Another transaction has just stored one of the events.
+        """
+        if len({event.message.message_id for event in events}) < len(events):
+            return None
+        group = attrs.evolve(expected, now=_EPOCH)
+        rows = self._appender.new_rows(connection, group, events, requests, assume_new=True)
+        if rows.characters() > _MAX_STORE_CHARACTERS or late_in_batch(rows):
+            return None
+        event_types = {event.message.event_type for event in events}
+        subscribed = {row["event_type"] for row in group.rows}
+        if not all(name in subscribed or name.isprintable() for name in event_types):
+            return None  # only subscribed events are validated, and PostgreSQL rejects some text
+        messages = [event.message for event in events if event.message.event_type in subscribed]
+        parameters = {
+            "group": self._group,
+            "subscriptions": _subscriptions_for(group, event_types),
+            "event_types": as_json(list(event_types)),
+            "message_ids": as_json(list(self._appender.deduplicator.possible_ids(messages))),
+            "queues": as_json(list(rows.queues.values())),
+            "deliveries": as_json(rows.deliveries),
+            "first": as_json(first_deliveries(rows)),
+            "claim_token": rows.claim_token,
+        }
+        with self.in_doubt.watching(rows.claim_token):
+            found = self._store.fetch(connection, parameters)
+        if not found[0]["is_stored"]:
+            return None
+        return rows.result(row for row in found if row["queue_key"])
+
+    def claim(
+        self, connection: sa.Connection, requests: Sequence[ClaimRequest], now: dt.datetime
+    ) -> Polled:
+        """Poll for all subscribers, and claim for those without dependencies."""
+        token = new_claim_token(now)
+        batch = [
+            {
+                "subscriber": request.subscriber,
+                "event_types": list(request.dependencies),
+                "max_deliveries": 0 if any(request.dependencies.values()) else request.limit,
+                "breadth": request.concurrency * QUEUES_PER_WORKER,
+            }
+            for request in requests
+        ]
+        parameters = {
+            "group": self._group,
+            "batch": as_json(batch),
+            "claim_token": token,
+            "lease": self._lease.total_seconds(),
+        }
+        with self.in_doubt.watching(token):
+            rows = self._claim.fetch(connection, parameters)
+        rows.sort(key=lambda row: (row["subscriber"], row["place"], row["seq"]))
+        polled = Polled({}, [])
+        for subscriber, grouped in itertools.groupby(rows, key=lambda row: row["subscriber"]):
+            own_rows = list(grouped)
+            queues = _claimed_queues(own_rows, token)
+            if not all(queue.deliveries for queue in queues):
+                polled.unreadable.extend(queues)
+            elif claim := _response(own_rows[0], queues):
+                polled.claims[subscriber] = claim
+        return polled
+
+    def release(
+        self, connection: sa.Connection, queues: Sequence[ClaimedQueue]
+    ) -> list[ClaimedQueue]:
+        """Release queues that have no result to record, and return those that it has released."""
+        by_key = {queue.key: queue for queue in queues}
+        batch = [
+            {"queue_key": key, "claim_token": queue.claim_token, "subscriber": queue.subscriber}
+            for key, queue in by_key.items()
+        ]
+        parameters = {"group": self._group, "batch": as_json(batch)}
+        released = []
+        for row in self._release.fetch(connection, parameters):
+            if row["queue_key"] is not None:
+                queue = by_key[row["queue_key"]]
+                queue.is_drained = row["is_drained"]
+                released.append(queue)
+        return released
+
+
+def _source(table: sa.Table, columns: Sequence[str], parameter: str) -> str:
+    return BatchSql(table).source("postgresql", " ".join(columns)).replace(":batch", parameter)
+
+
+def _subscriptions_for(group: Group, event_types: Collection[str]) -> str:
+    """Encode the subscriptions that determine the new rows, as the statement does."""
+    relevant = []
+    for row in group.rows:
+        is_paused = bool(row["is_paused"] or row["probe_at"])
+        if is_paused or row["event_type"] in event_types:
+            options = row["delay_ms"], row["is_ordered"], row["depends_on"]
+            relevant.append((row["subscriber"], row["event_type"], *options, is_paused))
+    return as_json(sorted(relevant))
+
+
+def _claimed_queues(rows: Sequence[_PollRow], claim_token: str) -> list[ClaimedQueue]:
+    """Return one subscriber's queues, with their deliveries up to the first unreadable one."""
+    queues = []
+    claimed = (row for row in rows if row["place"] is not None)
+    for key, queued in itertools.groupby(claimed, key=lambda row: row["queue_key"]):
+        deliveries = []
+        for row in queued:
+            try:
+                deliveries.append(claimed_delivery(row))
+            except (TypeError, ValueError):
+                break
+        queues.append(
+            ClaimedQueue(
+                key=key,
+                subscriber=rows[0]["subscriber"],
+                claim_token=claim_token,
+                deliveries=deliveries,
+            )
+        )
+    return queues
+
+
+def _response(row: _PollRow, queues: Sequence[ClaimedQueue]) -> Claim | None:
+    if row["is_paused"]:
+        return Claim(is_paused=True)
+    if row["is_probing"]:
+        return None
+    if row["next_in"] is None:
+        return Claim(queues=queues)
+    if row["next_in"] <= 0 and not queues:
+        return None
+    return Claim(queues=queues, next_in=dt.timedelta(seconds=max(row["next_in"], 0)))

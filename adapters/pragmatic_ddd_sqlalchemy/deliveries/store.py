@@ -1,0 +1,428 @@
+"""The SQLAlchemy implementation of ``IDeliveryStore``."""
+
+import datetime as dt
+import functools
+import logging
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TypeVar
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.deliveries import (
+    Claim,
+    ClaimedDelivery,
+    ClaimedQueue,
+    ClaimRequest,
+    DeliveryResult,
+    DeliveryStatus,
+    Registration,
+    Stored,
+    SubscriberBacklog,
+)
+from pragmatic_ddd_sqlalchemy.connections.outages import Outages
+from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
+from pragmatic_ddd_sqlalchemy.deliveries.claims import Claimer
+from pragmatic_ddd_sqlalchemy.deliveries.deduplication import Deduplicator
+from pragmatic_ddd_sqlalchemy.deliveries.failure_streaks import consecutive_failures
+from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair, Wake
+from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.deliveries.single_statements import Polled, SingleStatements
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows, key_of
+from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows
+from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
+from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
+from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
+from pragmatic_ddd_sqlalchemy.rows import truncated, utc
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+from pragmatic_ddd_sqlalchemy.transactions import back_off
+
+T = TypeVar("T")
+
+_logger = logging.getLogger(__name__)
+
+_BACKOFF_SECONDS = 2.0  # the longest time between two calls during an outage
+_MAX_DUPLICATE_RETRIES = 10
+_MAX_LOCK_ATTEMPTS = 5
+_CLAIM_AGAIN = Claim(next_in=dt.timedelta())
+_PENDING = (DeliveryStatus.PENDING.value, DeliveryStatus.RETRYING.value)
+
+
+class SqlAlchemyDeliveryStore:
+    """The deliveries of one consumer group. Thread-safe.
+
+    Args:
+        transactions: Runs its transactions.
+        tables: The tables.
+        group: The consumer group.
+        lease: The duration of a claim.
+        clock: Maps the database time to the time in use.
+        event_names: For each name and alias that this process knows, all names of that event.
+        outbox: The table from which all events come, if there is no broker.
+    """
+
+    def __init__(
+        self,
+        transactions: ITransactions,
+        tables: DurableTables,
+        group: str,
+        lease: dt.timedelta,
+        *,
+        clock: Clock = database_clock,
+        event_names: Mapping[str, Collection[str]] | None = None,
+        outbox: sa.Table | None = None,
+    ) -> None:
+        self.group = group
+        self._declared: dict[tuple[str, str], Registration] = {}
+        self._transactions = transactions
+        self._tables = tables
+        self._lease = lease
+        self._outages = Outages()
+        self._subscriptions = SubscriptionRows(tables.subscriptions, group, clock)
+        self._queues = QueueRows(tables)
+        self._appender = Appender(
+            tables,
+            Deduplicator(tables.deliveries, event_names or {}),
+            outbox,
+            lease,
+            self._subscriptions.estimated_now,
+        )
+        self._statements = (
+            SingleStatements(tables, outbox, group, lease, self._appender)
+            if transactions.has_writing_ctes
+            else None
+        )
+        self._claimer = Claimer(
+            tables,
+            self._subscriptions,
+            self._queues,
+            lease,
+            self._outages,
+            superseder=Superseder(tables, self._queues, event_names or {}),
+        )
+        self._orphans = OrphanRepair(transactions, tables, group)
+        self._delete = BatchSql(tables.deliveries).delete()
+
+    def register(self, registrations: Sequence[Registration]) -> None:
+        self._write(
+            lambda connection, group: self._subscriptions.register(connection, group, registrations)
+        )
+        declared = {key_of(registration): registration for registration in registrations}
+        self._declared = self._declared | declared  # a new dict, because other threads read it
+
+    def heartbeat(
+        self, registrations: Sequence[Registration]
+    ) -> Mapping[tuple[str, str], dt.timedelta]:
+        return self._write(
+            lambda connection, group: self._subscriptions.heartbeat(
+                connection, group, registrations
+            )
+        )
+
+    def event_types(self) -> Collection[str]:
+        stored = self._read(lambda _, group: {row["event_type"] for row in group.rows})
+        return stored | {event_type for _, event_type in self._declared}
+
+    def store(self, events: Sequence[ReceivedEvent]) -> Mapping[str, Collection[str]]:
+        return self.store_and_claim(events, ()).subscribers
+
+    def store_and_claim(
+        self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
+    ) -> Stored:
+        deadline = self._deadline()
+        stored = self._store_in_one_statement(events, requests) or self._write(
+            lambda connection, group: self._append(connection, group, events, requests)
+        )
+        for queue in stored.queues:
+            queue.deadline = deadline
+        return stored
+
+    def store_in(
+        self, connection: sa.Connection, events: Sequence[ReceivedEvent]
+    ) -> Mapping[str, Collection[str]]:
+        """Like ``store``, but in the transaction that fires their timers."""
+        return self._append(
+            connection, self._subscriptions.read(connection), events, ()
+        ).subscribers
+
+    def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:
+        claims: dict[str, Claim] = {}
+        try:
+            with self._outages.watching():
+                unreadable: list[ClaimedQueue] = []
+                plain = [request for request in requests if not request.latest_only]
+                if self._statements is not None and plain:
+                    claims, unreadable = self._claim_in_one_statement(self._statements, plain)
+                if others := [request for request in requests if request.subscriber not in claims]:
+                    claims |= self._claim_in_transaction(others, unreadable)
+        except OutboxStoreError:
+            # Claimed queues must reach the caller. Its next call meets the error again.
+            if not any(claim.queues for claim in claims.values()):
+                raise
+        return [claims.get(request.subscriber, _CLAIM_AGAIN) for request in requests]
+
+    def renew(self, queues: Sequence[ClaimedQueue]) -> None:
+        def renew(connection: sa.Connection) -> dict[ClaimedQueue, float]:
+            deadline = self._deadline()
+            group = self._subscriptions.read(connection)
+            holds = self._queues.renew(connection, queues, group.now + self._lease)
+            return {queue: deadline if is_held else 0.0 for queue, is_held in holds.items()}
+
+        with self._outages.watching():
+            for queue, deadline in self._transactions.write(renew).items():
+                queue.deadline = deadline
+
+    def release(self, queues: Sequence[ClaimedQueue]) -> Sequence[ClaimedQueue]:
+        with self._outages.watching():
+            released = self._release_in_one_statement(queues)
+            others = [queue for queue in queues if queue not in released]
+            return self._write(functools.partial(self._release, queues=others)) if others else []
+
+    def abandon(self, queues: Sequence[ClaimedQueue]) -> None:
+        for attempt in range(1, _MAX_LOCK_ATTEMPTS + 1):
+            queues = self._transactions.write(
+                functools.partial(self._queues.abandon, claims=queues)
+            )
+            if not queues:
+                return
+            back_off(attempt)
+
+    def mark_started(self, delivery: ClaimedDelivery) -> bool:
+        return self._transactions.write(
+            lambda connection: self._queues.mark_started(connection, delivery)
+        )
+
+    def is_any_skipped(self, deliveries: Sequence[ClaimedDelivery]) -> bool:
+        columns = self._tables.deliveries.c
+        ids = [delivery.id for delivery in deliveries]
+        query = sa.select(columns.status).where(columns.id.in_(ids))
+        statuses = self._transactions.read(lambda connection: connection.scalars(query).all())
+        return DeliveryStatus.SKIPPED in statuses
+
+    def complete(self, deliveries: Sequence[ClaimedDelivery]) -> None:
+        # A batch must be rolled back if only some of its deliveries are still held.
+        run = self._transactions.single if len(deliveries) == 1 else self._transactions.write
+        run(lambda connection: self.complete_in(connection, deliveries))
+
+    def complete_in(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
+        """Like ``complete``, but in a handler's transaction."""
+        self._queues.complete(connection, deliveries)
+
+    def set_probe(self, subscriber: str, pause: DeliveryResult | None) -> None:
+        error = None if pause is None else truncated(pause.error, MAX_ERROR_LENGTH)
+        self._write(
+            lambda connection, group: self._subscriptions.update(
+                connection,
+                subscriber,
+                probe_at=pause and group.now + pause.retry_in,
+                **({} if error == "" else {"pause_error": error}),
+            )
+        )
+
+    def has_work(self, requests: Sequence[ClaimRequest]) -> bool:
+        return self._read(
+            lambda connection, group: any(
+                self._claimer.has_work(connection, group, request) for request in requests
+            )
+        )
+
+    def backlogs(self) -> Sequence[SubscriberBacklog]:
+        return self._read(lambda connection, group: backlogs_of(connection, self._tables, group))
+
+    def purge(self, *, older_than: dt.timedelta, batch_size: int) -> int:
+        table = self._tables.deliveries
+
+        def purge(connection: sa.Connection, group: Group) -> int:
+            old = sa.select(table.c.id).where(
+                table.c.status.in_([DeliveryStatus.DONE.value, DeliveryStatus.SKIPPED.value]),
+                table.c.consumer_group == group.name,
+                table.c.subscriber.in_(group.subscribers),
+                table.c.status_at <= group.now - older_than,
+            )
+            for name in ("mysql", "mariadb"):
+                old = old.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", name)
+            # Without a lock, which on MySQL would also cover the first row after each range.
+            rows = as_rows(DeliveryId, connection.execute(old.limit(batch_size)))
+            deleted = self._delete.execute(connection, sorted(rows, key=lambda row: row["id"]))
+            # Another process may have deleted some. If a policy protects all, the caller must stop.
+            return len(rows) if deleted else 0
+
+        return self._write(purge)
+
+    def requeue_orphans(self, wake: Wake) -> dt.timedelta:
+        """See ``IRequeuesOrphans``. Only one thread may call it."""
+        return self._orphans.step(wake)
+
+    def _store_in_one_statement(
+        self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
+    ) -> Stored | None:
+        statements = self._statements
+        group = self._subscriptions.last_read
+        if statements is None or group is None or group.missing(self._declared.values()):
+            return None
+        try:
+            return self._transactions.single(
+                lambda connection: statements.store(connection, group, events, requests)
+            )
+        except OutboxStoreError as error:
+            if not is_unique_violation(error.__cause__):
+                raise
+            return None
+
+    def _append(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+    ) -> Stored:
+        # An event without a subscription is acknowledged and dropped.
+        group = self._subscriptions.restore(connection, group, self._declared.values())
+        return self._appender.append(connection, group, events, requests)
+
+    def _claim_in_one_statement(
+        self, statements: SingleStatements, requests: Sequence[ClaimRequest]
+    ) -> Polled:
+        def claim(connection: sa.Connection) -> Polled:
+            deadline = self._deadline()
+            polled = statements.claim(connection, requests, self._subscriptions.estimated_now())
+            _set_deadlines(polled.claims.values(), deadline)
+            return polled
+
+        def release_doubtful(connection: sa.Connection, group: Group) -> None:
+            self._queues.reschedule(connection, statements.in_doubt.lock(connection, group))
+
+        if statements.in_doubt:
+            self._write(release_doubtful)
+        return self._transactions.single(claim)
+
+    def _claim_in_transaction(
+        self, requests: Sequence[ClaimRequest], unreadable: Sequence[ClaimedQueue]
+    ) -> dict[str, Claim]:
+        def claim(connection: sa.Connection) -> dict[str, Claim]:
+            deadline = self._deadline()
+            group = self._subscriptions.read(connection)
+            if unreadable:
+                self._queues.release(connection, group, unreadable)
+            claims = self._claimer.claim(connection, group, requests)
+            _set_deadlines(claims.values(), deadline)
+            return claims
+
+        return self._transactions.write(claim)
+
+    def _release_in_one_statement(self, queues: Sequence[ClaimedQueue]) -> set[ClaimedQueue]:
+        plain = [
+            queue for queue in queues if not (queue.result or queue.unmarked or queue.is_probe)
+        ]
+        if self._statements is None or not plain:
+            return set()
+        return set(
+            self._transactions.single(functools.partial(self._statements.release, queues=plain))
+        )
+
+    def _release(
+        self, connection: sa.Connection, group: Group, queues: Sequence[ClaimedQueue]
+    ) -> list[ClaimedQueue]:
+        if connection.dialect.name != "sqlite":  # there, a handler's own lock causes errors
+            self._refund_attempts(queues)
+        for queue in queues:
+            was_tried = queue.finished or queue.unmarked or queue.result
+            if queue.is_probe and not was_tried and group.probe_at(queue.subscriber):
+                self._subscriptions.update(connection, queue.subscriber, probe_at=group.now)
+        return self._queues.release(connection, group, queues)
+
+    def _refund_attempts(self, queues: Sequence[ClaimedQueue]) -> None:
+        """Do not count failures during an outage: a handler may have used a session of its own."""
+        for queue in queues:
+            if (result := queue.result) is None or not result.counted:
+                continue
+            if self._outages.occurred_within(
+                time.monotonic() - result.failed_at + _BACKOFF_SECONDS
+            ):
+                queue.result = attrs.evolve(
+                    result,
+                    status=DeliveryStatus.RETRYING,
+                    counted=False,
+                    retry_in=dt.timedelta(seconds=_BACKOFF_SECONDS / 2),
+                )
+                _logger.warning(
+                    "event %s: subscriber %r failed during a database outage, so it is retried "
+                    "without using that attempt",
+                    queue.deliveries[queue.finished].message.message_id,
+                    queue.subscriber,
+                )
+
+    def _deadline(self) -> float:
+        return time.monotonic() + self._lease.total_seconds()
+
+    def _read(self, work: Callable[[sa.Connection, Group], T]) -> T:
+        return self._transactions.read(
+            lambda connection: work(connection, self._subscriptions.read(connection))
+        )
+
+    def _write(self, work: Callable[[sa.Connection, Group], T]) -> T:
+        """Run ``work``, and again if another process has just inserted one of its rows."""
+        retries = 0
+        while True:
+            try:
+                return self._transactions.write(
+                    lambda connection: work(connection, self._subscriptions.read(connection))
+                )
+            except OutboxStoreError as error:
+                retries += 1
+                if retries > _MAX_DUPLICATE_RETRIES or not is_unique_violation(error.__cause__):
+                    raise
+
+
+def _set_deadlines(claims: Collection[Claim], deadline: float) -> None:
+    for claim in claims:
+        for queue in claim.queues:
+            queue.deadline = deadline
+
+
+def backlogs_of(
+    connection: sa.Connection, tables: DurableTables, group: Group
+) -> list[SubscriberBacklog]:
+    """Return the backlog of each subscriber of a group. It reads few finished rows."""
+    columns = tables.deliveries.c
+    query = (
+        sa.select(
+            columns.status, columns.subscriber, sa.func.count(), sa.func.min(columns.status_at)
+        )
+        .where(columns.status.in_([*_PENDING, DeliveryStatus.FAILED.value]))
+        .where(columns.consumer_group == group.name)
+        .group_by(columns.status, columns.subscriber)
+    )
+    counts: dict[tuple[str, str], int] = {}
+    oldest: dict[str, dt.datetime] = {}
+    for status, name, count, since in connection.execute(query):
+        counts[name, status] = count
+        if status in _PENDING:
+            oldest[name] = min(oldest.get(name, group.now), utc(since))
+    # A streak ends with an unfinished delivery, so an idle subscriber needs no statement.
+    with_backlog = {name for name, _ in counts}
+    streaks = {
+        name: consecutive_failures(connection, tables.deliveries, group.name, name)
+        for name in with_backlog
+    }
+    return [
+        SubscriberBacklog(
+            group=group.name,
+            name=name,
+            pending=sum(counts.get((name, status), 0) for status in _PENDING),
+            retrying=counts.get((name, DeliveryStatus.RETRYING), 0),
+            failed=counts.get((name, DeliveryStatus.FAILED), 0),
+            oldest_pending_age=max(
+                group.now - oldest.get(name, group.now) - group.longest_delay(name), dt.timedelta()
+            ),
+            paused=group.is_paused(name) or group.probe_at(name) is not None,
+            consecutive_failures=streaks.get(name, 0),
+        )
+        for name in sorted({*group.subscribers, *with_backlog})
+    ]

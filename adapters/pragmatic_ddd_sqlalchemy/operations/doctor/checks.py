@@ -1,0 +1,396 @@
+"""Runs the checks of ``pragmatic-ddd doctor``. Only those of the database are defined here."""
+
+import contextlib
+import datetime as dt
+import functools
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import attrs
+import sqlalchemy as sa
+from attrs import validators
+
+from pragmatic_ddd.application.arguments import of_type, safe_repr
+from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, warning
+from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.outbox import OutboxRelayConfig
+from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
+from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
+from pragmatic_ddd.ports import IOutboxStore, OutboxMode, PublishPath
+from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory, read_only
+from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
+from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
+from pragmatic_ddd_sqlalchemy.errors import DDL, translated
+from pragmatic_ddd_sqlalchemy.operations.doctor import (
+    delivery_checks,
+    row_checks,
+    server_checks,
+    timer_checks,
+)
+from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import CheckSkippedError
+from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.schema import validate_schema
+from pragmatic_ddd_sqlalchemy.store.cdc import RELEASE_ADVICE
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DURABLE_DDL, RATE_LIMIT_DDL, READ_MODEL_DDL
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+
+T = TypeVar("T")
+Check = Callable[[], Iterable[Problem]]
+
+LONG_TRANSACTION = dt.timedelta(minutes=5)
+
+CHECKS = (
+    *("schema", "grants", "isolation", "long-transactions", "relay", "retries", "dead-letters"),
+    *("deliveries", "timers", "aggregates", "settings", "broker", "topics", "size-limits"),
+    *("decoding", "cdc", "subscribers", "consumer-lag"),
+)
+# A deploy must not pass its gate because these could not be completed.
+_ESSENTIAL = ("schema", "decoding")
+_PRIVILEGES = ("SELECT", "INSERT", "UPDATE", "DELETE")
+_LONGEST_PROBE_INTERVAL = dt.timedelta(seconds=30)
+_MAX_RECHECK_DELAY = dt.timedelta(seconds=2)
+_ASSUMED_POLL_INTERVAL = dt.timedelta(seconds=1)  # the default of an Application
+_CLAIM_MARGIN = dt.timedelta(seconds=10)
+_PURGE_MARGIN = dt.timedelta(hours=1)
+_START_RELAY = (
+    "start a relay with `pragmatic-ddd run --app MODULE:NAME`; if one is running, read its log, "
+    "and check that it uses this database and that no transaction locks these rows"
+)
+# Connect commits offsets once a minute by default.
+_LONGEST_CDC_LAG = dt.timedelta(minutes=5)
+_CHECK_CONNECTOR = (
+    "see `pragmatic-ddd cdc status`, and check that a process has the relay role and reaches Kafka "
+    "Connect; if the connector is no longer used, run `pragmatic-ddd cdc release`"
+)
+# Every role changes these tables, but they may exist only for another service.
+_NEEDED_WITH = {"durable_timer": "durable=True", "durable_saga": "sagas"}
+_UNREADABLE = "cannot read the outbox table: see schema and grants"
+_CREATE = "run your migrations, or `pragmatic-ddd schema --create`"
+
+
+@attrs.frozen(kw_only=True)
+class CheckResult:
+    """The outcome of one check.
+
+    Attributes:
+        check: The name of the check.
+        findings: The problems that it found.
+        skip_reason: Why the check, or the rest of it, did not run.
+    """
+
+    check: str
+    findings: tuple[Finding, ...] = ()
+    skip_reason: str | None = None
+
+    @property
+    def status(self) -> str:
+        """``error`` or ``warning`` for its most serious finding, else ``skipped`` or ``ok``."""
+        severities = {one.severity for one in self.findings}
+        fallback = "ok" if self.skip_reason is None else "skipped"
+        return next((one.value for one in Severity if one in severities), fallback)
+
+
+@attrs.define(eq=False)
+class DatabaseChecks:
+    """Checks the database of an outbox without changing it. Not thread-safe.
+
+    Attributes:
+        store: The outbox store, on a sync or an async engine.
+        tables: The library's other tables that must exist.
+        optional_tables: Tables that are checked only if they exist.
+        roles: The roles whose privileges the user needs. With none, it only stores events.
+        config: The relay's settings, if known. They determine when an event is overdue.
+        long_transaction: The age at which an open transaction is reported.
+        writer: The application's engine, if known; for an ``AsyncEngine``, its ``sync_engine``.
+    """
+
+    store: SqlAlchemyOutboxStore = attrs.field(validator=of_type(SqlAlchemyOutboxStore))
+    tables: Sequence[sa.Table] = attrs.field(default=(), kw_only=True)
+    optional_tables: Sequence[sa.Table] = attrs.field(default=(), kw_only=True)
+    roles: Collection[str] = attrs.field(default=("write", "relay", "consume"), kw_only=True)
+    config: OutboxRelayConfig | None = attrs.field(default=None, kw_only=True)
+    long_transaction: dt.timedelta = attrs.field(
+        default=LONG_TRANSACTION,
+        validator=[of_type(dt.timedelta), validators.gt(dt.timedelta())],
+        kw_only=True,
+    )
+    writer: sa.Engine | None = attrs.field(default=None, kw_only=True)
+    _pool: StorePool = attrs.field(init=False, repr=False)
+    _why_unreadable: str | None = attrs.field(default=None, init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._pool = StorePool(self.store.engine, is_separate=True)
+
+    def run(self, *, skip: Collection[str] = ()) -> list[CheckResult]:
+        """Return a result for every check. Those that need an application are skipped.
+
+        Args:
+            skip: The names of checks to leave out.
+
+        Raises:
+            OutboxStoreError: The database is unreachable.
+            ValueError: ``skip`` has an unknown name.
+        """
+        return self.run_with({}, skip)
+
+    def run_with(self, others: Mapping[str, Check], skip: Collection[str]) -> list[CheckResult]:
+        """Like ``run``, with an application's checks.
+
+        :meta private:
+        """
+        table = self.store.table
+        durable = standalone_tables(table.schema)
+        checks: dict[str, Check] = {
+            "schema": self._schema,
+            "grants": self._grants,
+            "isolation": self._isolation,
+            "long-transactions": self._transactions,
+            "relay": lambda: [*self._relay(), *self._unused_archive()],
+            "retries": lambda: self.read(row_checks.retry_problems, table, self._overdue_after),
+            "dead-letters": lambda: self.read(row_checks.dead_letter_problems, table),
+            "deliveries": lambda: self.read_if_permitted(
+                delivery_checks.delivery_problems, durable, None
+            ),
+            "timers": lambda: self.read_if_permitted(
+                timer_checks.overdue_timers, TimerRows(durable, self.store)
+            ),
+            **others,
+        }
+        if isinstance(skip, str) or not set(skip) <= set(CHECKS):
+            raise ValueError(
+                f"skip must be a list of names among {', '.join(CHECKS)}, got {safe_repr(skip)}"
+            )
+        self._why_unreadable = None
+        with contextlib.closing(self._pool):
+            if not self._is_file_missing():
+                self.read(lambda _: ())
+            return [
+                CheckResult(check=name, skip_reason="skipped on request")
+                if name in skip
+                else self._result(name, checks.get(name, _needs_application))
+                for name in CHECKS
+            ]
+
+    def read(self, work: Callable[..., Iterable[T]], *arguments: object) -> list[T]:
+        """Call ``work(*arguments, connection)`` in a transaction that is rolled back.
+
+        :meta private:
+        """
+        return self._run_on(self._pool, _connected(functools.partial(work, *arguments)))
+
+    def read_if_permitted(self, work: Callable[..., Iterable[T]], *arguments: object) -> list[T]:
+        """Like ``read``, but skip the check if the user may not read the durable tables.
+
+        :meta private:
+        """
+        try:
+            return self.read(work, *arguments)
+        except OutboxStoreError as error:
+            if server_checks.is_permission_error(error):
+                raise CheckSkippedError("this user may not read the durable tables") from error
+            raise
+
+    @property
+    def _config(self) -> OutboxRelayConfig:
+        return self.config or OutboxRelayConfig()
+
+    @property
+    def _overdue_after(self) -> dt.timedelta:
+        return self._config.lease + max(self._config.poll_interval, _LONGEST_PROBE_INTERVAL)
+
+    def _result(self, name: str, check: Check) -> CheckResult:
+        problems: list[Problem] = []
+        reason = None
+        try:
+            problems.extend(check())
+        except CheckSkippedError as skipped:
+            reason = str(skipped)
+        except OutboxStoreError as error:
+            if self._why_unreadable and name not in ("schema", "grants"):
+                reason = self._why_unreadable
+            else:
+                problems.append(_incomplete(error, is_essential=name in _ESSENTIAL))
+        findings = tuple(Finding(check=name, **attrs.asdict(one)) for one in problems)
+        return CheckResult(check=name, findings=findings, skip_reason=reason)
+
+    def _run_on(self, pool: StorePool, work: Callable[[sa.Engine], T]) -> T:
+        def interruptibly(engine: sa.Engine) -> T:
+            with translated(), interruptible(engine):
+                return work(engine)
+
+        if self._is_file_missing():
+            raise CheckSkippedError("the SQLite file does not exist")
+        limited: Any = with_limits(
+            cast("IOutboxStore", pool), self._config, NoMetrics(), PublishPath.RELAY
+        )
+        return cast("T", limited.run(interruptibly))
+
+    def _is_file_missing(self) -> bool:
+        """Return whether connecting would create a SQLite file."""
+        engine = self.store.engine
+        if engine.dialect.name != "sqlite" or is_in_memory(engine) or "uri" in engine.url.query:
+            return False
+        return not Path(engine.url.database or "").exists()
+
+    def _all_tables(self) -> Iterator[sa.Table]:
+        yield from dict.fromkeys([self.store.table, *self.tables])
+        for table in self.optional_tables:
+            with contextlib.suppress(OutboxStoreError):  # MySQL hides tables without privileges
+                yield from self.read(_if_exists, table)
+
+    def _schema(self) -> Iterator[Problem]:
+        if self._is_file_missing():
+            path = Path(self.store.engine.url.database or "").absolute()
+            yield Problem(f"SQLite file {path} does not exist", f"check the path, or {_CREATE}")
+            return
+        for table in self._all_tables():
+            try:
+                self._run_on(self._pool, functools.partial(validate_schema, table=table))
+                yield from self.read(server_checks.index_problems, table)
+            except OutboxSchemaError as error:
+                if table is self.store.table:
+                    self._why_unreadable = _UNREADABLE
+                yield from map(_schema_problem, error.problems)
+            except OutboxStoreError as error:
+                yield _incomplete(error, is_essential=True)
+
+    def _grants(self) -> Iterator[Problem]:
+        yield from self.read(server_checks.read_only_problems)
+        if self.store.engine.dialect.name == "sqlite":
+            return
+        skipped = None
+        for table in self._all_tables():
+            try:
+                problems = self.read(server_checks.grant_problems, table, self._privileges(table))
+            except CheckSkippedError as error:
+                skipped = skipped or error
+                continue
+            if problems and table is self.store.table:
+                if set(self.roles) == {"consume"}:
+                    self._why_unreadable = "this consumer's user may not read the outbox table"
+                    continue
+                self._why_unreadable = _UNREADABLE
+            if not problems and self._privileges(table):
+                problems = self.read(server_checks.row_security_problems, table)
+            if table in self.optional_tables and (feature := _NEEDED_WITH.get(table.name)):
+                condition = f", which an application with {feature} needs"
+                problems = [warning(one.problem + condition, one.fix) for one in problems]
+            yield from problems
+        if skipped is not None:
+            raise skipped
+
+    def _privileges(self, table: sa.Table) -> Sequence[str]:
+        is_writer = "write" in self.roles or not self.roles
+        kind = table.info.get(DDL)
+        if kind == OUTBOX_DDL:
+            is_relay = "relay" in self.roles
+            # A relay inserts the events of timers, and the confirmation inserts resent rows again.
+            fires = any(one.info.get(DDL) == DURABLE_DDL for one in self.tables)
+            inserts = is_writer or (is_relay and (fires or self.store.mode is not OutboxMode.RELAY))
+            is_needed = (True, inserts, is_relay or "write" in self.roles, is_relay)
+            return [one for one, needed in zip(_PRIVILEGES, is_needed, strict=True) if needed]
+        if kind == DURABLE_DDL:  # only an operator deletes subscriptions
+            deletes = "consume" in self.roles and table.name != "durable_subscription"
+            return _PRIVILEGES if deletes or table.name in _NEEDED_WITH else _PRIVILEGES[:-1]
+        if kind == ARCHIVE_DDL:
+            has_read_models = any(other.info.get(DDL) == READ_MODEL_DDL for other in self.tables)
+            if not (has_read_models and "consume" in self.roles):
+                return ["INSERT"]
+            return ["SELECT", "INSERT"] if "relay" in self.roles else ["SELECT"]
+        if kind in ("inbox_ddl", "watermark_ddl"):
+            return _PRIVILEGES
+        is_used = is_writer or kind in (RATE_LIMIT_DDL, READ_MODEL_DDL)
+        return ["SELECT", "INSERT", "UPDATE"] if is_used else []
+
+    def _isolation(self) -> list[Problem]:
+        pool = StorePool(self.writer or self.store.engine, is_separate=True)
+        with contextlib.closing(pool):
+            return self._run_on(pool, _connected(server_checks.isolation_problems))
+
+    def _transactions(self) -> list[Problem]:
+        # The fix for a long transaction is to end its session, which is unsafe for these commits.
+        if problems := self.read(server_checks.waiting_commits):
+            return problems
+        return self.read(server_checks.long_transactions, self.store.table, self.long_transaction)
+
+    def _relay(self) -> list[Problem]:
+        if problems := self._unconfirmed():
+            return problems
+        if not self._missing_relay():
+            return []
+        # Replayed rows are overdue at once, so give a relay the time for one poll.
+        time.sleep(min(2 * self._config.poll_interval, _MAX_RECHECK_DELAY).total_seconds())
+        return self._missing_relay()
+
+    def _unused_archive(self) -> list[Problem]:
+        is_relay = self.config is not None and "relay" in self.roles
+        if not is_relay or self.store.archive is not None:
+            return []
+        return self.read(server_checks.unused_archive, self.store.table)
+
+    def _unconfirmed(self) -> list[Problem]:
+        (lag,) = self.read(lambda connection: [self.store.cdc.lag(connection)])
+        events = row_checks.counted(lag.unconfirmed, "event")
+        if lag.unconfirmed and self.config is not None and self.store.mode is OutboxMode.RELAY:
+            problem = f"the mode is relay, which could overtake {events} stored in cdc mode"
+            return [Problem(problem, RELEASE_ADVICE)]
+        if lag.age > _LONGEST_CDC_LAG:
+            seconds = lag.age.total_seconds()
+            problem = f"the connector lags by {seconds:.0f} s, with {events} unconfirmed"
+            return [Problem(problem, _CHECK_CONNECTOR)]
+        return []
+
+    def _missing_relay(self) -> list[Problem]:
+        table, overdue = self.store.table, self._overdue_after
+        if self.store.mode is not OutboxMode.RELAY:
+            found = self.read(row_checks.unclaimed_rows, table, _LONGEST_CDC_LAG, _LONGEST_CDC_LAG)
+            return [warning(f"nothing confirms events: {one}", _CHECK_CONNECTOR) for one in found]
+        if found := self.read(row_checks.unclaimed_rows, table, overdue, overdue):
+            return [Problem(f"no relay is at work: {found[0]}", _START_RELAY)]
+        poll = _ASSUMED_POLL_INTERVAL if self.config is None else self.config.poll_interval
+        idle_for = self._config.lease + max(poll, _LONGEST_PROBE_INTERVAL)
+        found = self.read(row_checks.unclaimed_rows, table, poll + _CLAIM_MARGIN, idle_for)
+        if not found and self.config is not None and not self._unused_archive():
+            # An eager publisher may leave nothing unsent, but only a relay purges.
+            age = self.config.retention + _PURGE_MARGIN
+            found = self.read(row_checks.unpurged_rows, table, age)
+        return [warning(f"no relay seems to be running: {text}", _START_RELAY) for text in found]
+
+
+def _connected(work: Callable[[sa.Connection], Iterable[T]]) -> Callable[[sa.Engine], list[T]]:
+    def run(engine: sa.Engine) -> list[T]:
+        with read_only(engine).connect() as connection:
+            return list(work(connection))
+
+    return run
+
+
+def _if_exists(table: sa.Table, connection: sa.Connection) -> Iterator[sa.Table]:
+    if sa.inspect(connection).has_table(table.name, schema_of(table, connection)):
+        yield table
+
+
+def _needs_application() -> Iterable[Problem]:
+    raise CheckSkippedError("needs --app")
+
+
+def _schema_problem(text: str) -> Problem:
+    problem, is_missing, _ = text.partition(": create it with")
+    if is_missing:
+        return Problem(problem, _CREATE)
+    if text.startswith(("the connection uses", "the outbox requires", "the database encoding")):
+        return Problem(text, "change the URL or the server accordingly")
+    return Problem(text, "migrate the table to the definition that `pragmatic-ddd schema` prints")
+
+
+def _incomplete(error: OutboxStoreError, *, is_essential: bool) -> Problem:
+    return Problem(
+        f"the check could not be completed: {' '.join(str(error).split())}",
+        "fix the cause of that error, and run doctor again",
+        Severity.ERROR if is_essential else Severity.WARNING,
+    )

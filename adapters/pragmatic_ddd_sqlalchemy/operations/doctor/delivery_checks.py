@@ -1,0 +1,118 @@
+"""The ``deliveries`` check of ``doctor``: what keeps durable subscribers from their events."""
+
+import datetime as dt
+import shlex
+from collections.abc import Collection, Iterator
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.diagnosis import Problem, counted, warning
+from pragmatic_ddd_sqlalchemy.deliveries.orphans import count_orphans
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
+    SubscriberStatus,
+    subscriber_statuses,
+)
+
+_OLD_BACKLOG = dt.timedelta(minutes=5)
+
+
+def delivery_problems(
+    tables: DurableTables,
+    group: str | None,
+    connection: sa.Connection,
+    *,
+    reported: Collection[tuple[str, str | None]] = (),
+) -> Iterator[Problem]:
+    """Find the problems of one group, or of all.
+
+    Args:
+        tables: The tables.
+        group: The group's name.
+        connection: The connection.
+        reported: The subscribers, each with an event name or ``None``, that the caller has
+            already reported as missing from the code.
+    """
+    for status in subscriber_statuses(tables, group, 1, connection):
+        if orphans := count_orphans(connection, tables, status.group, status.name):
+            yield warning(
+                f"{_subject(status)} has {counted(orphans, 'event')} without a queue, which no "
+                "worker will claim in order; a MySQL proxy could cause this up to release 0.4.0",
+                "upgrade all processes of that group, and restart a worker, which requeues them",
+            )
+        yield from _backlog_problems(status)
+        if (status.name, None) in reported:
+            continue
+        if len(status.unserved) == len(status.last_served):
+            yield _unserved(status, None)
+            continue
+        for event_type in sorted({*status.unserved, *status.withdrawn}):
+            if (status.name, event_type) not in reported:
+                yield _unserved(status, event_type)
+
+
+def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
+    if status.failed and status.blocked:
+        first = status.blocked[0]
+        letters = counted(status.failed, "dead letter")
+        yield warning(
+            f"{_subject(status)} has {letters}, such as {first.message_id}: {first.error}",
+            f"fix the cause and run `pragmatic-ddd replay --subscriber {_arguments(status)} "
+            "--all`, or skip them; until then, later events of the same aggregate wait",
+        )
+    if status.keeps_failing:
+        yield warning(
+            f"{_subject(status)} has failed {status.consecutive_failures} times in a row, and "
+            "latest_only replaces each failing event with a later one",
+            "fix the cause, which `pragmatic-ddd list --subscriber "
+            f"{_arguments(status)} --status skipped` shows; the next success ends this warning",
+        )
+    if status.read_model is not None and status.read_model.is_stalled:
+        yield warning(
+            f"{_subject(status)} is paused, and {status.build_progress}",
+            "fix the cause of that error, and a worker will retry the load. To cancel a rebuild "
+            f"that has changed nothing, run `pragmatic-ddd subscribers resume {_arguments(status)}`"
+            if status.read_model.error
+            else "start a worker that declares it with read_model and can receive events",
+        )
+    elif status.pause_error:
+        yield warning(
+            f"{_subject(status)} is paused by an error: {status.pause_error}",
+            "fix the cause of that error, and the subscriber will resume",
+        )
+    elif status.paused:
+        yield warning(
+            f"{_subject(status)} is paused by an operator",
+            f"run `pragmatic-ddd subscribers resume {_arguments(status)}`",
+        )
+    elif status.oldest_pending_age > _OLD_BACKLOG and status.state == "active":
+        yield warning(
+            f"{_subject(status)} has {counted(status.pending, 'pending event')}, and the oldest "
+            f"has waited for {status.oldest_pending_age.total_seconds():.0f} s",
+            "see what blocks it or its dependencies with `pragmatic-ddd status`; if it is only "
+            "busy, raise its concurrency or batch_size, or add processes",
+        )
+
+
+def _unserved(status: SubscriberStatus, event_type: str | None) -> Problem:
+    if event_type is None:
+        detail = f", which has {counted(status.pending + status.failed, 'unfinished event')}"
+        option = ""
+    else:
+        detail = f" for {event_type}, so each such event blocks its aggregate"
+        option = f" --event-type {shlex.quote(event_type)}"
+    return warning(
+        f"no process serves {_subject(status)}{detail}",
+        "start a consuming process of that group, which may be another service's; if the "
+        "subscriber or its group was renamed, run doctor with --app for the command that keeps its "
+        "events; if the subscription has left the code, drop them with "
+        f"`pragmatic-ddd subscribers remove {_arguments(status)}{option}`",
+    )
+
+
+def _subject(status: SubscriberStatus) -> str:
+    return f"subscriber {status.name} of group {status.group}"
+
+
+def _arguments(status: SubscriberStatus) -> str:
+    return shlex.join([status.name, "--group", status.group])

@@ -1,0 +1,1 @@
+"""Shows and erases the events of one aggregate."""

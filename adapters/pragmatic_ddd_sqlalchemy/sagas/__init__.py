@@ -1,0 +1,1 @@
+"""Applies an event to a saga instance, in the session of its handler."""

@@ -1,0 +1,1 @@
+"""Sets and fires timers, and records the saga instances that own some of them."""
