@@ -13,8 +13,8 @@ INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes
 GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-compression rocketmq-grpc sqlalchemy testing)
 SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES)) $(if $(PHASE),--phase=$(PHASE)) $(PARTS)
 QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds \
-	tests/adapters/durable/test_store.py tests/adapters/durable/test_failures.py \
-	tests/adapters/durable/test_timers.py tests/adapters/durable/test_sagas.py
+	tests/adapters/sqlalchemy/deliveries/test_store.py tests/adapters/sqlalchemy/deliveries/test_failures.py \
+	tests/adapters/sqlalchemy/timers/test_timers.py tests/adapters/sqlalchemy/sagas/test_sagas.py
 
 define REQUIRE_PYTHON
 @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required; select one with: make PYTHON=python3.12 ...")'

@@ -17,8 +17,8 @@ from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_app import Application, enqueue
 from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.faults.children import wait_for
-from tests.adapters.durable.service import Echo
-from tests.adapters.durable.workflow import EVENTS, Begun, TimedOut, Trip
+from tests.adapters.sqlalchemy.durable.service import Echo
+from tests.adapters.sqlalchemy.durable.workflow import EVENTS, Begun, TimedOut, Trip
 
 _PATIENCE_SECONDS = 100
 _DELAYS = {"rocketmq": {"rocketmq.default-delay-level": 3}}  # ten seconds

@@ -97,16 +97,16 @@ VARIANTS = {
         r"\w+\[mariadb",
     ],
     # CI has these on SQLite and PostgreSQL, and the stores that they use on each database.
-    "adapters/app/test_(inbox_groups|toolkit).py": [r"\w+\[.*mariadb"],
+    "adapters/app/(registry/test_inbox_groups|test_toolkit).py": [r"\w+\[.*mariadb"],
     # These build portable SQL. CI has them on SQLite and PostgreSQL, and their stores on MariaDB.
-    "adapters/durable_operations/test_failing_and_throttled.py": [r"\w+\[.*mariadb"],
+    "adapters/sqlalchemy/operations/test_failing_and_throttled.py": [r"\w+\[.*mariadb"],
     "adapters/pytest_plugin/test_(tester|existing_suites).py": [r"\w+\[.*mariadb"],
     # CI has every outage on SQLite and PostgreSQL, and MariaDB's in connections/test_timeouts.py.
     "adapters/sqlalchemy/inbox/test_outages.py": [r"test_silent_pool_\w+\[.*mariadb"],
     # Randomized. CI has it on SQLite and PostgreSQL, and the contracts of the inboxes and caches.
     "adapters/sqlalchemy/inbox/test_inboxes_properties.py": [r"\w+\[.*(mariadb|behind a cache)"],
     # CI has one async driver for each database.
-    "adapters/app/test_(async|retention).py": [r"\w+\[.*\+(aiomysql|psycopg_async)"],
+    "adapters/app/(test_async|wiring/test_retention).py": [r"\w+\[.*\+(aiomysql|psycopg_async)"],
     "docs/test_documents.py": [
         # CI has mypy on all pages, and `make check` runs pyright on tests/static_types.
         "test_the_getting_started_pages_pass_pyright",
@@ -122,7 +122,9 @@ VARIANTS = {
     # CI has the manager with threads, on which gevent's patches have an effect.
     "adapters/test_gevent.py": [r"test_local_managers_\w+\[InMemory"],
     # Both commands use ChildSignalReset. CI has app.run.
-    "adapters/app/test_forking_handlers.py": [r"test_a_signal_to_a_forked_child_\w+\[relay"],
+    "adapters/app/runtime/test_forking_handlers.py": [
+        r"test_a_signal_to_a_forked_child_\w+\[relay"
+    ],
 }
 _PATTERN = re.compile(
     "|".join(f"tests/{file}::{test}" for file, tests in VARIANTS.items() for test in tests)

@@ -2,7 +2,8 @@
 
     python -m tests.suites [--all] [--cores N] [--phase serverless|server] [PART ...]
 
-A part is the name of a folder in ``tests`` or ``tests/adapters``. The default is all tests.
+A part is the name of a folder in ``tests``, ``tests/adapters`` or ``tests/adapters/sqlalchemy``.
+The default is all tests.
 The phase "server" has the tests that declare a server, and "serverless" has all others.
 
 Each suite is a fixed set of folders, so its tests always run in the same order and its disposable
@@ -19,7 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 import attrs
@@ -32,23 +33,24 @@ from tests.script import ROOT
 _BUSY = 1.0
 _WAITING = 0.5
 
-_OPERATIONS = ("durable_operations", "history", "read_models")
-# In starting order, long suites first. The suite "other" runs everything that is not listed.
+_SQLALCHEMY = "tests/adapters/sqlalchemy"
+# In starting order, long suites first. A suite leaves out the folders within its own that another
+# suite lists, so "other" runs everything that is not listed.
 _SUITES = {
-    "sqlalchemy": (_BUSY, ["tests/adapters/sqlalchemy"]),
+    "sqlalchemy": (_BUSY, [_SQLALCHEMY]),
     "rocketmq_grpc": (_WAITING, ["tests/adapters/rocketmq_grpc"]),
     "rocketmq": (_WAITING, ["tests/adapters/rocketmq"]),
     "kafka": (_WAITING, ["tests/adapters/kafka"]),
-    "other": (_WAITING, []),
+    "other": (_WAITING, ["tests"]),
     "app": (_WAITING, ["tests/adapters/app"]),
-    "durable": (_WAITING, ["tests/adapters/durable"]),
+    "durable": (_WAITING, [f"{_SQLALCHEMY}/{name}" for name in ("deliveries", "timers", "sagas")]),
     # One suite, because these use fixed topic and queue names.
     "docs_examples": (_BUSY, ["tests/docs", "tests/examples"]),
     "rabbitmq": (_WAITING, ["tests/adapters/rabbitmq"]),
     "redis": (_WAITING, ["tests/adapters/redis"]),
     "acceptance": (_BUSY, ["tests/acceptance"]),
     "contracts": (_BUSY, ["tests/contracts"]),
-    "operations": (_WAITING, [f"tests/adapters/{folder}" for folder in _OPERATIONS]),
+    "operations": (_WAITING, [f"{_SQLALCHEMY}/operations", f"{_SQLALCHEMY}/read_models"]),
     "unit": (_WAITING, ["tests/unit"]),
     "compat": (_WAITING, ["tests/compat"]),
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
@@ -142,7 +144,7 @@ def _cores() -> int:
 def _folders_by_part() -> dict[str, str]:
     return {
         folder.name: str(folder.relative_to(ROOT))
-        for pattern in ("tests/*/", "tests/adapters/*/")
+        for pattern in (f"{_SQLALCHEMY}/*/", "tests/adapters/*/", "tests/*/")
         for folder in ROOT.glob(pattern)
         if any(folder.rglob("test_*.py"))
     }
@@ -153,22 +155,26 @@ def select_suites(
 ) -> list[Suite]:
     """Return the suites that run the given parts, or all tests if there are no parts."""
     known = _folders_by_part()
-    wanted = sorted({known[part] for part in parts}) or ["tests"]
+    named = {known[part] for part in parts} or {"tests"}
+    wanted = [folder for folder in sorted(named) if not _is_within(folder, named - {folder})]
     listed = [folder for _, folders in _SUITES.values() for folder in folders]
     suites = []
     for name, (_, folders) in _SUITES.items():
-        if folders:
-            selection = [folder for folder in folders if _is_within(folder, wanted)]
-        elif selection := [
-            folder for folder in wanted if not _is_within(folder, [*listed, *{*wanted} - {folder}])
-        ]:
-            selection += [f"--ignore={folder}" for folder in listed]
+        left_out = [
+            folder for folder in listed if folder not in folders and _is_within(folder, folders)
+        ]
+        selection = [folder for folder in folders if _is_within(folder, wanted)] or [
+            folder
+            for folder in wanted
+            if _is_within(folder, folders) and not _is_within(folder, left_out)
+        ]
         if selection:
+            selection += [f"--ignore={folder}" for folder in left_out]
             suites.append(_suite(name, selection, includes_slow=includes_slow, phase=phase))
     return suites
 
 
-def _is_within(folder: str, others: Sequence[str]) -> bool:
+def _is_within(folder: str, others: Collection[str]) -> bool:
     return any(Path(folder).is_relative_to(other) for other in others)
 
 

@@ -98,7 +98,13 @@ def test_each_rocketmq_client_runs_in_its_own_environment():
 
 
 @pytest.mark.parametrize(
-    ("parts", "folder"), [([], "tests"), (["adapters", "kafka", "orjson"], "tests/adapters")]
+    ("parts", "folder"),
+    [
+        ([], "tests"),
+        (["adapters", "kafka", "orjson"], "tests/adapters"),
+        (["sqlalchemy", "timers"], "tests/adapters/sqlalchemy"),
+        (["session"], "tests/adapters/sqlalchemy/session"),
+    ],
 )
 def test_each_selected_file_belongs_to_exactly_one_suite(parts, folder):
     def files(words):

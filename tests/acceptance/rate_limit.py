@@ -17,7 +17,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_app import RateLimit
 from tests.adapters.app.shop import eventually
-from tests.adapters.durable.service import Step, an_app
+from tests.adapters.sqlalchemy.durable.service import Step, an_app
 from tests.databases import own_database
 
 WORKERS = 3

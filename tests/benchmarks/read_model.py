@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd_app import Application
-from tests.adapters.durable.service import Echo, Step
+from tests.adapters.sqlalchemy.durable.service import Echo, Step
 from tests.databases import own_database
 
 EVENTS_PER_AGGREGATE = 5

@@ -16,7 +16,7 @@ from tests.adapters.app.shop import Paid, an_app
 from tests.adapters.cli.test_commands import cli, module, pytestmark, store
 from tests.adapters.rabbitmq.space import a_space
 from tests.adapters.redis.conftest import client, group, topic
-from tests.adapters.sqlalchemy.test_operations import fail
+from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail
 from tests.databases import EVERY_DATABASE, own_database
 from tests.script import ROOT
 from tests.tcp_gate import TcpGate

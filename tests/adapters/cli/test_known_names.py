@@ -4,17 +4,17 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_cli import known_names
-from tests.adapters.durable.service import Echo, Step, on_every_database
-from tests.adapters.durable.store_steps import events
-from tests.adapters.durable.workflow import Parcel
-from tests.adapters.durable_operations.conftest import (
+from tests.adapters.sqlalchemy.durable.service import Echo, Step, on_every_database
+from tests.adapters.sqlalchemy.durable.store_steps import events
+from tests.adapters.sqlalchemy.durable.workflow import Parcel
+from tests.adapters.sqlalchemy.operations.conftest import (
     cli,
     database,
     database_named,
     new_engine,
     shop,
 )
-from tests.adapters.sqlalchemy.test_operations import fail, send
+from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail, send
 
 __all__ = ["cli", "database", "database_named", "new_engine", "shop"]
 

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_cli import main
 from tests.adapters.cli.test_commands import cli, module, pass_time, store
 from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.test_operations import fail, send
+from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail, send
 
 __all__ = ["cli", "module", "store"]
 

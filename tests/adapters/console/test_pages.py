@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from tests import servers
 from tests.adapters.console.visitor import Visitor, dead_letter, statuses, text_of, visitor_of
-from tests.adapters.sqlalchemy.test_operations import send
+from tests.adapters.sqlalchemy.operations.test_outbox_operations import send
 from tests.tcp_gate import TcpGate
 
 OUTBOX = "/dead-letters/outbox"

@@ -5,6 +5,32 @@ import socket
 import pytest
 import sqlalchemy as sa
 
+from tests.adapters.sqlalchemy.durable.fixtures import (
+    app,
+    database,
+    database_named,
+    engine,
+    new_engine,
+    new_store,
+    time_out,
+    transactions,
+    wake,
+    warm_store,
+)
+
+__all__ = [
+    "app",
+    "database",
+    "database_named",
+    "engine",
+    "new_engine",
+    "new_store",
+    "time_out",
+    "transactions",
+    "wake",
+    "warm_store",
+]
+
 
 @pytest.fixture
 def unreachable_engine():

@@ -4,5 +4,5 @@
 (``reference.py``), and compares them after each step. It uses no threads and does not sleep.
 
 Time passes in whole hours, by shifting the stored timestamps, so the seconds that a run takes do
-not matter. Each step runs whole transactions: ``tests/adapters/durable`` tests overlapping ones.
+not matter. Each step runs whole transactions: the adapter's tests overlap them.
 """

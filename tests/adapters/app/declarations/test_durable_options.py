@@ -1,0 +1,109 @@
+"""Mistakes in the options of durable subscribers."""
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from pragmatic_ddd.errors import (
+    ConfigurationError,
+    OutboxSchemaError,
+    SubscriptionError,
+)
+from pragmatic_ddd.ports import Delivery
+from pragmatic_ddd_app import Retry
+from pragmatic_ddd_local import InMemoryEventManager
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    MILLISECOND,
+    Echo,
+    Step,
+    an_app,
+    rows,
+)
+
+
+def single(event: Step, session: Session): ...
+
+
+def batch(events: list[Step], session: Session): ...
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"concurrency": 2},
+        {"batch_size": 1},
+        {"retry": Retry()},
+        {"delay": HOUR},
+        {"ordered": False},
+    ],
+)
+def test_the_options_need_durable(options):
+    metadata = sa.MetaData()
+    app = an_app(sa.create_engine("sqlite://"), metadata=metadata, durable=False)
+    with pytest.raises(SubscriptionError, match=r"pass Application\(durable=True\)"):
+        app.subscriber("ship", **options)(single)
+    assert not [name for name in metadata.tables if name.startswith("durable")]
+
+
+@pytest.mark.parametrize(
+    ("handler", "options", "message"),
+    [
+        (single, {"concurrency": 0}, "integer from 1 to 1000"),
+        (single, {"concurrency": 1.0}, "integer from 1 to 1000"),
+        (batch, {"batch_size": "5"}, "integer from 1 to 1000"),
+        (single, {"retry": 3}, "must be a Retry"),
+        (single, {"delay": 5}, "must be a timedelta"),
+        (single, {"delay": -HOUR}, "must be a timedelta"),
+        (single, {"ordered": None}, "True or False"),
+        (single, {"batch_size": 5}, r"list\[OrderPaid\]"),
+        (batch, {}, "needs batch_size"),
+        (batch, {"batch_size": 5, "inbox": "watermark"}, "remove batch_size"),
+        (single, {"ordered": False, "inbox": "watermark"}, "remove ordered=False"),
+        (single, {"name": "x" * 201}, "1 to 200 characters"),
+        (single, {"name": "echo", "concurrency": 2}, "the same concurrency"),
+        (single, {"delivery": Delivery.DELAYED}, "replace delivery=DELAYED with delay="),
+    ],
+)
+def test_an_invalid_option_is_rejected_with_its_fix(handler, options, message):
+    app = an_app(sa.create_engine("sqlite://"), {"event.local.delay": "0s"})
+    app.subscriber("echo", event_type=Echo)(lambda _: None)
+    with pytest.raises(SubscriptionError, match=message):
+        app.subscriber(**{"name": "ship"} | options)(handler)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"attempts": 0},
+        {"first_delay": 5},
+        {"max_delay": MILLISECOND},
+        {"give_up_on": KeyError},
+        {"pause_on": [KeyError()]},
+        {"give_up_on": [KeyError], "pause_on": [KeyError]},
+    ],
+)
+def test_an_invalid_retry_policy_is_rejected(options):
+    with pytest.raises((TypeError, ValueError), match=next(iter(options))):
+        Retry(**options)
+
+
+def test_an_event_manager_that_cannot_store_is_rejected():
+    with pytest.raises(ConfigurationError, match="omit event_manager"):
+        an_app(sa.create_engine("sqlite://"), event_manager=InMemoryEventManager)
+
+
+def test_a_start_with_an_unknown_dependency_registers_nothing(app, database):
+    app.subscriber("ship", depends_on=["typo"])(single)
+    with pytest.raises(SubscriptionError, match="typo"):
+        app.start(roles="write")
+    assert rows(database, "SELECT * FROM durable_subscription") == []
+
+
+def test_missing_tables_fail_the_start(new_engine, tmp_path):
+    app = an_app(new_engine(f"sqlite:///{tmp_path}/old.db"))
+    app.store.table.create(app.engine)
+    with pytest.raises(
+        OutboxSchemaError, match=r"durable_subscription does not exist.*durable_ddl"
+    ):
+        app.start()

@@ -1,0 +1,132 @@
+"""Recurring events, on a clock that the test sets."""
+
+import datetime as dt
+import itertools
+import sys
+
+import pytest
+
+from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
+from pragmatic_ddd.ports.timers import TimerKind
+from tests.adapters.app.shop import eventually
+from tests.adapters.sqlalchemy.durable.service import Step, an_app, on_every_database, rows
+from tests.adapters.sqlalchemy.durable.workflow import Moved, fire, outbox_events
+
+
+def step(tick):
+    return Step(aggregate_id="report", label=tick.strftime("%d %H:%M%z"))
+
+
+def run(app, cron, *times, **options):
+    """Start at the first UTC time, fire at each, and return the local times of all ticks."""
+    app.recurring("report", cron, **({"timezone": "Europe/Berlin", "event": step} | options))
+    for time in times:
+        app.outbox.timers.clock = lambda _, time=time: dt.datetime.fromisoformat(f"2030-{time}Z")
+        with app.engine.begin() as connection:
+            app._subscriptions.durable.register_recurring(connection)
+            while fire(app, connection, TimerKind.RECURRING):
+                pass
+    return [one.label for one in outbox_events(app)]
+
+
+@on_every_database
+def test_two_processes_publish_one_event_for_each_tick(new_engine):
+    first, second = an_app(new_engine()), an_app(new_engine())
+    for app in (first, second):
+        app.recurring("report", "* * * * * *", event=step, missed="all")
+    with first, second:
+        eventually(lambda: len(outbox_events(first)) > 1)
+    times = [one.occurred_at for one in outbox_events(first)]
+    assert {b - a for a, b in itertools.pairwise(times)} == {dt.timedelta(seconds=1)}
+
+
+@pytest.mark.parametrize(("missed", "days"), [("latest", [3, 4]), ("all", [1, 2, 3, 4])])
+def test_the_policy_decides_which_missed_ticks_fire(app, missed, days):
+    found = run(app, "0 3 * * *", "01-01 00:00", "01-04 01:59", "01-04 02:00", missed=missed)
+    assert found == [f"0{day} 03:00+0100" for day in days]
+
+
+@pytest.mark.parametrize(
+    ("cron", "times", "expected"),
+    [
+        (
+            "30 2 * * *",
+            ["03-30 12:00", "03-31 01:00", "04-01 00:30"],
+            ["31 03:00+0200", "01 02:30+0200"],
+        ),
+        ("30 2 * * *", ["03-28 12:00", "03-31 01:00"], ["31 03:00+0200"]),
+        ("30 2 * * *", ["10-26 12:00", "10-27 00:30", "10-27 01:30"], ["27 02:30+0200"]),
+        ("30 2 * * *", ["10-27 01:10", "10-27 01:40", "10-28 01:30"], ["28 02:30+0100"]),
+        ("0 30 2 * * *", ["10-26 12:00", "10-27 00:30", "10-27 01:30"], ["27 02:30+0200"]),
+        (
+            "30 * * * *",
+            ["10-27 00:00", "10-27 00:30", "10-27 01:30"],
+            ["27 02:30+0200", "27 02:30+0100"],
+        ),
+    ],
+)
+def test_daylight_saving_time_neither_drops_nor_repeats_a_tick(app, cron, times, expected):
+    assert run(app, cron, *times) == expected
+
+
+@on_every_database
+def test_an_edited_schedule_starts_at_its_next_tick(new_engine):
+    assert not run(an_app(new_engine()), "0 3 * * *", "01-01 00:00")
+    assert not run(an_app(new_engine()), "0 2 * * *", "01-01 02:30")
+    assert run(an_app(new_engine()), "0 2 * * *", "01-02 02:30") == ["02 02:00+0100"]
+
+
+def test_an_event_that_is_renamed_with_an_alias_keeps_its_timer(app, database):
+    class Renamed(DomainEvent, name="durable.renamed", aliases=("durable.step",)):
+        label: str = "renamed"
+
+    assert not run(app, "0 3 * * *", "01-01 00:00")
+    checked, newer = (an_app(app.engine, events=[Renamed]) for _ in range(2))
+    checked.recurring("report", "0 3 * * *", event=Renamed)
+    assert [one for one in checked.diagnose() if one.check == "decoding"] == []
+    assert run(newer, "0 3 * * *", "01-01 02:00", event=Renamed) == ["renamed"]
+    assert rows(database, "SELECT event_type FROM durable_timer") == [("durable.renamed",)]
+
+
+def test_a_failing_function_keeps_its_tick(app, database):
+    failures = iter([False, True, False])
+
+    def event(tick):
+        if next(failures):
+            raise OutboxStoreError("another database is down")
+        return step(tick)
+
+    times = "01-01 00:00", "01-01 02:00", "01-01 02:05"
+    found = run(app, "0 3 * * *", *times, event=event)
+    assert found == ["01 03:00+0100"]
+    assert rows(database, "SELECT last_error FROM durable_timer") == [(None,)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ({"cron": "61 * * * *"}, "Bad minute"),
+        ({"cron": "daily"}, "expected a cron expression"),
+        ({"cron": "0 0 30 2 *"}, "Bad day"),
+        ({"timezone": "Berlin"}, "IANA name"),
+        ({"timezone": ""}, "IANA name"),
+        ({"missed": "none"}, '"latest" or "all"'),
+        ({"event": Step}, "pass a function"),
+        ({"event": lambda: None}, "takes the tick's time"),
+        ({"event": Moved(aggregate_id="a", label="")}, "add Moved to"),
+        ({"name": "taken"}, "declared twice"),
+    ],
+)
+def test_invalid_arguments_are_rejected_with_the_fix(app, arguments, text):
+    app.recurring("taken", "0 3 * * *", event=step)
+    with pytest.raises((ConfigurationError, EventSerializationError), match=text):
+        app.recurring(**({"name": "report", "cron": "0 3 * * *", "event": step} | arguments))
+
+
+def test_it_needs_durable_tables_and_the_extra(app, monkeypatch):
+    with pytest.raises(ConfigurationError, match="durable=True"):
+        an_app(app.engine, durable=False).recurring("report", "0 3 * * *", event=step)
+    monkeypatch.setitem(sys.modules, "cronsim", None)
+    with pytest.raises(ConfigurationError, match=r"pragmatic-ddd\[cron\]"):
+        app.recurring("report", "0 3 * * *", event=step)

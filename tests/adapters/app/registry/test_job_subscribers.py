@@ -1,0 +1,155 @@
+"""A job is not dropped for lack of a subscription."""
+
+import datetime as dt
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_app import Job, Router, enqueue
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
+from tests import servers
+from tests.adapters.app.test_jobs import Write, commit, writing_router
+from tests.adapters.sqlalchemy.durable.service import (
+    PATIENCE,
+    TABLES,
+    Step,
+    an_app,
+    change,
+    notes,
+    on_every_database,
+    on_servers,
+    rows,
+)
+
+_SUBSCRIPTIONS = "SELECT subscriber, event_type, is_paused FROM durable_subscription ORDER BY 1, 2"
+
+
+class Forgotten(Job, name="durable.forgotten"):
+    pass
+
+
+@pytest.fixture
+def app(new_engine):
+    return an_app(new_engine(), events=[Step, Forgotten], routers=[writing_router()], roles=[])
+
+
+@pytest.mark.parametrize("events", [[Step], [Forgotten]], ids=["unlisted", "listed"])
+def test_a_job_without_a_subscriber_is_rejected(new_engine, events):
+    app = an_app(new_engine(), events=events)
+
+    with app.session() as session, pytest.raises(SubscriptionError, match="has no subscriber"):
+        enqueue(session, Forgotten())
+
+
+def test_a_recorded_job_without_a_subscriber_fails_the_commit(app, database):
+    with app.session() as session:
+        app.outbox.recorder(session).record("order", "1", Forgotten(aggregate_id=1))
+        with pytest.raises(SubscriptionError, match="has no subscriber"):
+            session.commit()
+
+    assert rows(database, "SELECT id FROM outbox_message") == []
+
+
+def test_a_job_needs_durable_subscribers(new_engine):
+    app = an_app(new_engine(), events=[Write], durable=False)
+    app.subscriber("writer", event_type=Write)(lambda _: None)
+
+    with pytest.raises(SubscriptionError, match="durable=True"):
+        commit(app, Write(label="a"))
+
+
+@pytest.mark.parametrize(
+    ("group", "topic", "message"),
+    [(None, None, "needs the consumer group"), ("shop", "other", "is published to shop")],
+)
+def test_a_job_that_the_broker_would_not_deliver_is_rejected(new_engine, group, topic, message):
+    router = Router()
+    router.subscriber("writer", event_type=Write, topic=topic)(lambda _: None)
+    broker = servers.redis_url()  # nothing connects to it
+    app = an_app(new_engine(), routers=[router], broker=broker, topic="shop", group=group, roles=[])
+
+    with pytest.raises(SubscriptionError, match=message):
+        commit(app, Write(label="a"))
+
+
+@on_every_database
+def test_an_older_worker_keeps_the_job_of_a_process_that_never_started(app, new_engine, database):
+    older = an_app(new_engine())
+    older.subscriber("journal", event_type=Step)(lambda _: None)
+    with older:
+        commit(app, Write(label="kept"))
+        assert older.wait_until_idle(PATIENCE)
+    assert rows(database, "SELECT status FROM outbox_message") == [("SENT",)]
+
+    with an_app(new_engine(), routers=[writing_router()]) as newer:
+        assert newer.wait_until_idle(PATIENCE)
+
+    assert notes(database) == ["kept"]
+
+
+def test_a_scheduled_job_registers_its_subscriber_again_after_a_removal(app, database):
+    commit(app, Write(label="a"))
+    with database.begin() as connection:
+        connection.execute(sa.delete(TABLES.subscriptions))
+
+    commit(app, Write(label="b"), after=dt.timedelta())
+
+    assert rows(database, _SUBSCRIPTIONS) == [("writer", "durable.write", 0)]
+
+
+def test_a_new_job_of_a_paused_subscriber_is_paused_too(new_engine, database):
+    app = an_app(new_engine(), events=[Write, Forgotten], roles=[])
+    app.subscriber("writer", event_type=Write | Forgotten)(lambda _: None)
+    commit(app, Write(label="a"))
+    change(database, TABLES.subscriptions, is_paused=1)
+
+    commit(app, Forgotten())
+
+    paused = [("writer", "durable.forgotten", 1), ("writer", "durable.write", 1)]
+    assert rows(database, _SUBSCRIPTIONS) == paused
+
+
+@on_servers
+def test_concurrent_first_jobs_all_commit(app, database, monkeypatch):
+    both_have_read = threading.Barrier(2, timeout=PATIENCE.total_seconds())
+    missing = Group.missing
+
+    def missing_in_both(group, registrations):
+        both_have_read.wait()
+        return missing(group, registrations)
+
+    monkeypatch.setattr(Group, "missing", missing_in_both)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda label: commit(app, Write(label=label)), "ab"))
+
+    assert rows(database, "SELECT count(*) FROM outbox_message") == [(2,)]
+    assert rows(database, _SUBSCRIPTIONS) == [("writer", "durable.write", 0)]
+
+
+def test_a_recurring_job_without_a_subscriber_is_reported(app, caplog):
+    app.recurring("nightly", "0 3 * * *", event=Forgotten)
+
+    with app:
+        assert "recurring job durable.forgotten has no subscriber" in caplog.text
+
+
+@pytest.mark.parametrize("policy", ["fail", "discard"])
+def test_discarding_unroutable_jobs_is_reported(new_engine, caplog, policy):
+    app = an_app(
+        new_engine(),
+        {"rabbitmq.unroutable": policy},
+        routers=[writing_router()],
+        broker=servers.rabbitmq_url(),  # nothing connects to it
+        topic="shop",
+        group="shop",
+        roles=[],
+    )
+
+    with app:
+        findings = str(app.run_checks(skip=["broker"]))
+
+    assert ("unroutable is discard" in caplog.text) == (policy == "discard")
+    assert ("unroutable is discard" in findings) == (policy == "discard")

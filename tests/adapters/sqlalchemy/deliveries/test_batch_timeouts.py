@@ -1,0 +1,162 @@
+"""A batch that times out is split, and later batches are smaller, so that few events repeat."""
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd.application.durable import batch_limit
+from pragmatic_ddd.application.durable.batch_limit import BatchLimit
+from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd_app import Retry
+from tests.adapters.app.handlers.test_handler_timeouts import has_abandoned_handler
+from tests.adapters.app.shop import eventually
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    PATIENCE,
+    Note,
+    Step,
+    notes,
+    on_every_database,
+    publish,
+    states,
+)
+
+
+def store_backlog(app, database, labels):
+    """Store all events before the first claim, so that the batches are full."""
+    with app:
+        app.subscribers.named("mail").pause()
+        publish(app, " ".join(labels))
+        eventually(lambda: len(states(database)) == len(labels))
+    app.subscribers.named("mail").resume()
+
+
+@pytest.mark.parametrize(("capacity", "too_large"), [(4, [8]), (2, [8, 4]), (1, [8, 4, 2])])
+def test_a_size_that_has_timed_out_is_not_tried_again(
+    capacity, too_large, *, app, database, time_out, wake
+):
+    timed_out = []
+    sent = []
+
+    @app.subscriber("mail", batch_size=8, timeout=HOUR)
+    def send(events: list[Step]):
+        if len(events) > capacity:
+            timed_out.append(len(events))
+            time_out()
+            wake.wait(PATIENCE.total_seconds())
+        else:
+            sent.extend(event.label for event in events)
+
+    labels = [f"a{number}" for number in range(24)]
+    store_backlog(app, database, labels)
+    with app:
+        assert app.wait_until_idle(PATIENCE)
+
+    assert timed_out == too_large
+    assert sent == labels
+
+
+def test_batches_return_to_their_size_once_the_handler_is_fast(
+    app, database, time_out, wake, monkeypatch
+):
+    monkeypatch.setattr(batch_limit, "_HOLD_SECONDS", 0)
+    sizes = []
+
+    @app.subscriber("mail", batch_size=4, timeout=HOUR)
+    def send(events: list[Step]):
+        sizes.append(len(events))
+        if len(sizes) == 1:
+            time_out()
+            wake.wait(PATIENCE.total_seconds())
+
+    store_backlog(app, database, [f"a{number}" for number in range(12)])
+    with app:
+        assert app.wait_until_idle(PATIENCE)
+
+    assert sizes == [4, 2, 2, 4, 4]
+
+
+def test_a_failure_other_than_a_timeout_keeps_the_size(app, database):
+    sizes = []
+
+    @app.subscriber("mail", batch_size=4, timeout=HOUR)
+    def send(events: list[Step]):
+        sizes.append(len(events))
+        if len(sizes) == 1:
+            raise ConnectionError
+
+    store_backlog(app, database, [f"a{number}" for number in range(8)])
+    with app:
+        assert app.wait_until_idle(PATIENCE)
+
+    assert sizes == [4, 2, 2, 4]
+
+
+def test_the_size_grows_only_as_far_as_a_fast_batch_has_shown_to_be_safe(monkeypatch):
+    monkeypatch.setattr(batch_limit, "_HOLD_SECONDS", 0)
+    limit = BatchLimit(100)
+    limit.record_timeout(19)
+
+    limit.record_success(10, share_of_timeout=0.6)
+    assert limit.size == 10
+    limit.record_success(3, share_of_timeout=0.1)
+    assert limit.size == 10
+    limit.record_success(10, share_of_timeout=0.1)
+    assert limit.size == 20
+
+
+def test_the_size_recovers_although_even_a_single_event_is_slow(monkeypatch):
+    monkeypatch.setattr(batch_limit, "_HOLD_SECONDS", 0)
+    monkeypatch.setattr(batch_limit, "_SLOW_HOLD_SECONDS", 0)
+    limit = BatchLimit(100)
+    limit.record_timeout(2)
+
+    limit.record_success(1, share_of_timeout=0.6)
+
+    assert limit.size == 2
+
+
+@on_every_database
+@pytest.mark.parametrize("is_committed", [True, False], ids=["committed", "rolled back"])
+def test_a_batch_that_times_out_during_commit_is_repeated_only_if_it_was_rolled_back(
+    is_committed, *, app, database, time_out, wake, monkeypatch
+):
+    labels = ["a1", "a2", "b1", "b2"]
+    batches = []
+    dialect = app.engine.dialect
+    do_commit = dialect.do_commit
+
+    def commit_without_response(connection):
+        """The first batch's ``COMMIT`` hangs, after or before it has reached the database."""
+        if current_call.get() is None or len(batches) > 1:
+            do_commit(connection)
+            return
+        if is_committed:
+            do_commit(connection)
+        else:
+            dialect.do_rollback(connection)
+        time_out()
+        wake.wait(PATIENCE.total_seconds())
+
+    @app.subscriber("mail", batch_size=4, timeout=HOUR, retry=Retry(attempts=1))
+    def send(events: list[Step], session: orm.Session):
+        # Before the first use of the session, which would notice that the events are DONE.
+        batches.append([event.label for event in events])
+        for event in events:
+            session.execute(sa.insert(Note).values(label=event.label))
+
+    store_backlog(app, database, labels)
+    monkeypatch.setattr(dialect, "do_commit", commit_without_response)
+    with app:
+        eventually(lambda: has_abandoned_handler(app))
+        eventually(lambda: states(database) == [("DONE", 0)] * 4)
+        assert app.wait_until_idle(PATIENCE)
+        wake.set()
+        eventually(lambda: not has_abandoned_handler(app))
+
+    first, *repeated = batches
+    assert first == labels
+    assert sorted(label for batch in repeated for label in batch) == (
+        [] if is_committed else labels
+    )
+    assert sorted(notes(database)) == labels

@@ -1,0 +1,47 @@
+"""Which claimed deliveries share a batch."""
+
+import math
+
+import pytest
+
+from pragmatic_ddd.application.durable import buffer
+from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue
+from tests.adapters.sqlalchemy.durable.store_steps import events
+
+
+@pytest.fixture(autouse=True)
+def unlimited_hold(monkeypatch):
+    monkeypatch.setattr(buffer, "_MAX_HOLD_SECONDS", math.inf)
+
+
+def a_queue(number, **fields):
+    """Return a queue whose only delivery has the id ``number``."""
+    key = f"a{number}"
+    (event,) = events(key, aggregate_id=key)
+    delivery = ClaimedDelivery(id=number, queue_key=key, message=event.message, **fields)
+    return ClaimedQueue(
+        key=key, subscriber="index", claim_token=key, deadline=math.inf, deliveries=[delivery]
+    )
+
+
+def batches_of(queues):
+    handler = DurableHandler(call=lambda *_: False, batch_size=10)
+    claims = buffer.ClaimBuffer(DurableSubscriber(name="index", handlers={"step": handler}))
+    claims.add(queues)
+    return [[item.delivery.id for item in batch] for batch in iter(claims.take, [])]
+
+
+def test_a_batch_has_the_events_of_one_topic():
+    queues = [a_queue(1, topic="orders"), a_queue(2, topic="returns"), a_queue(3, topic="orders")]
+
+    assert batches_of(queues) == [[1, 3], [2]]
+
+
+@pytest.mark.parametrize(
+    "history", [{"takeovers": 1}, {"failures": 1}], ids=["takeover", "failure"]
+)
+def test_an_event_that_was_tried_before_joins_no_batch(history):
+    queues = [a_queue(1), a_queue(2, **history), a_queue(3)]
+
+    assert batches_of(queues) == [[1, 3], [2]]

@@ -1,0 +1,232 @@
+"""A process claims a new event in the statement that stores it, if it can start it at once."""
+
+import contextvars
+import threading
+
+import attrs
+import pytest
+
+from pragmatic_ddd.application.durable.buffer import ClaimBuffer
+from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.application.durable.processing import DeliveryProcessor
+from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
+from pragmatic_ddd.application.durable.subscribers import (
+    DurableHandler,
+    DurableSubscriber,
+    ThreadWorkers,
+)
+from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from tests.adapters.app.shop import eventually
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    PATIENCE,
+    TABLES,
+    Step,
+    an_app,
+    change,
+    on_every_database,
+    publish,
+    rows,
+)
+from tests.adapters.sqlalchemy.durable.store_steps import (
+    MAIL,
+    SHIP,
+    claim,
+    events,
+    finish,
+    labels,
+    request_for,
+)
+
+CLAIMED = "SELECT claimed FROM durable_queue ORDER BY claimed"
+
+
+@on_every_database
+def test_only_new_queues_are_claimed_and_only_up_to_the_limit(warm_store):
+    warm_store.store(events("a1"))
+
+    stored = warm_store.store_and_claim(events("a2 b1 b2 c1"), [request_for(limit=2)])
+
+    assert labels(stored.queues) == "b1"
+    assert not stored.supplied
+    assert sorted(labels(claim(warm_store)).split()) == ["a1", "a2", "c1"]
+    finish(warm_store, stored.queues)
+    assert labels(claim(warm_store)) == "b2"
+
+
+@on_every_database
+@pytest.mark.parametrize("obstacle", ["pause", "delay", "dependency", "event type"])
+def test_an_event_that_cannot_start_is_not_claimed(warm_store, database, obstacle):
+    request = request_for()
+    if obstacle == "pause":
+        change(database, TABLES.subscriptions, is_paused=1)
+    elif obstacle == "delay":
+        warm_store.register([attrs.evolve(SHIP, delay=HOUR)])
+    elif obstacle == "dependency":
+        warm_store.register([MAIL, attrs.evolve(SHIP, depends_on=["mail"])])
+        request = request_for(depends_on=["mail"])
+    else:
+        request = request_for(event_type="other")
+
+    for label in ("a1", "b1"):  # before and after the store has read the change
+        assert not warm_store.store_and_claim(events(label), [request]).queues
+
+    assert set(rows(database, CLAIMED)) == {(0,)}
+
+
+@pytest.fixture
+def claimed_on_insert(monkeypatch):
+    """Collect the queues. The scheduler never ticks, so a missing wake-up fails the test."""
+    monkeypatch.setattr("pragmatic_ddd.application.durable.scheduler._BUSY_TICK_SECONDS", 3600)
+    monkeypatch.setattr("pragmatic_ddd.application.durable.scheduler._IDLE_TICK_SECONDS", 3600)
+    store_and_claim = SqlAlchemyDeliveryStore.store_and_claim
+    queues = []
+
+    def record_claims(*arguments):
+        stored = store_and_claim(*arguments)
+        queues.extend(stored.queues)
+        return stored
+
+    monkeypatch.setattr(SqlAlchemyDeliveryStore, "store_and_claim", record_claims)
+    return queues
+
+
+@pytest.fixture
+def app(new_engine):
+    return an_app(new_engine(), {"durable.lease": "1h"})
+
+
+def warm_up(app, handled, claimed_on_insert):
+    """Publish until the first poll has ended, and an event is claimed on insert."""
+    for aggregate in "nopqrstuvwxyz":
+        publish(app, aggregate)
+        eventually(lambda label=aggregate: label in handled)
+        if claimed_on_insert:
+            return aggregate
+    pytest.fail("no event was claimed on insert")
+
+
+def test_a_busy_process_leaves_new_events_to_others(app, database, claimed_on_insert):
+    handled = []
+    may_return = threading.Event()
+
+    @app.subscriber("ship")
+    def ship(event: Step):
+        handled.append(event.label)
+        if claimed_on_insert:
+            may_return.wait(PATIENCE.total_seconds())
+
+    with app:
+        try:
+            warm_up(app, handled, claimed_on_insert)
+            publish(app, "a1")
+            eventually(
+                lambda: not rows(database, "SELECT 1 FROM outbox_message WHERE status <> 'SENT'")
+            )
+            assert len(claimed_on_insert) == 1
+        finally:
+            may_return.set()
+        eventually(lambda: "a1" in handled)
+
+
+@pytest.mark.parametrize("has_dependent", [False, True])
+def test_no_event_of_this_process_waits_for_a_deferred_release(
+    app, database, claimed_on_insert, has_dependent
+):
+    handled = []
+
+    def record_label(event: Step):
+        handled.append(event.label)
+
+    @app.subscriber("ship", concurrency=2)
+    def ship(event: Step):
+        if event.label == "b1":  # its successor arrives while it is running
+            publish(app, "b2")
+            query = "SELECT 1 FROM durable_delivery WHERE aggregate_id = 'b' AND seq = 1"
+            eventually(lambda: rows(database, query))
+        if not has_dependent:
+            record_label(event)
+
+    if has_dependent:
+        app.subscriber("mail", depends_on=["ship"])(record_label)
+
+    with app:
+        warm_up(app, handled, claimed_on_insert)
+        for published, expected in [("a1", "a1"), ("a2", "a2"), ("b1", "b2"), ("c1", "c1")]:
+            publish(app, published)
+            eventually(lambda label=expected: label in handled)
+
+    assert rows(database, CLAIMED) == []
+
+
+def test_a_partly_claimed_queue_leaves_its_subscriber_more_to_claim(warm_store):
+    whole = warm_store.store_and_claim(events("a1"), [request_for(limit=1)])
+    partial = warm_store.store_and_claim(events("b1 b2"), [request_for(limit=1)])
+
+    assert whole.supplied == {"ship"}
+    assert not partial.supplied
+
+
+@pytest.fixture
+def scheduler(warm_store, monkeypatch):
+    """A scheduler whose rounds the test runs, and whose workers never start."""
+    monkeypatch.setattr(DeliveryScheduler, "is_alive", True)
+    monkeypatch.setattr(ThreadWorkers, "start", lambda *_: None)
+    subscriber = DurableSubscriber(
+        name="ship", handlers={"step": DurableHandler(call=lambda *_: False)}
+    )
+    processor = DeliveryProcessor(store=warm_store, serializer=None, metrics=NoMetrics())
+    scheduler = DeliveryScheduler(processor, [subscriber], DurableConfig(poll_interval=HOUR))
+    scheduler._round()
+    return scheduler
+
+
+def test_a_new_event_does_not_overtake_a_known_backlog(scheduler, warm_store, claimed_on_insert):
+    warm_store.store(events("a1"))
+    scheduler.wake(["ship"])
+
+    scheduler.submit(events("b1"))
+
+    assert not claimed_on_insert
+
+
+def test_a_release_is_not_deferred_once_the_queue_has_another_event(scheduler, claimed_on_insert):
+    scheduler.submit(events("a1"))
+    (queue,) = claimed_on_insert
+    queue.finished = 1
+    scheduler._has_just_released = True
+    assert scheduler._may_defer(queue)
+
+    scheduler.submit(events("a2"))
+
+    assert not scheduler._may_defer(queue)
+
+
+def test_a_worker_is_not_started_in_the_context_of_the_storing_thread(scheduler, monkeypatch):
+    tenant = contextvars.ContextVar("tenant", default=None)
+    tenant.set("a")
+    seen = []
+    monkeypatch.setattr(ThreadWorkers, "start", lambda *_: seen.append(tenant.get()))
+
+    scheduler.submit(events("a1"))
+
+    assert seen == [None]
+
+
+def test_nothing_is_claimed_before_the_next_turn_of_a_rate_limit(scheduler, database, monkeypatch):
+    monkeypatch.setattr(DeliveryProcessor, "throttled_until", lambda *_: float("inf"))
+
+    scheduler.submit(events("a1"))
+    scheduler._round()
+
+    assert rows(database, CLAIMED) == [(0,)]
+
+
+@pytest.mark.parametrize("latest_only", [False, True])
+def test_only_a_latest_only_subscriber_claims_nothing_ahead(latest_only):
+    handler = DurableHandler(call=lambda *_: False, latest_only=latest_only)
+    buffer = ClaimBuffer(DurableSubscriber(name="ship", handlers={"step": handler}))
+    buffer._seconds_per_delivery = 0.001
+
+    assert (buffer.demand() == 1) == latest_only

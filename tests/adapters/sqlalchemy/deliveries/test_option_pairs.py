@@ -1,0 +1,278 @@
+"""Every allowed pair of subscriber options keeps the guarantees under the same failing workload.
+
+Each pair is one subscriber. Three seeds in a row give each pair every style of handler.
+"""
+
+import inspect
+import itertools
+import random
+import time
+from collections import Counter
+
+import attrs
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.durable import rate_limiter
+from pragmatic_ddd.application.inbox import Wait
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_app import RateLimit, Retry, Router
+from pragmatic_ddd_sqlalchemy import make_sqlite_safe
+from tests.adapters.sqlalchemy.deliveries.pair_workload import (
+    METERS,
+    READINGS_PER_METER,
+    Base,
+    Fault,
+    MeterRead,
+    OutageError,
+    RejectedError,
+    Style,
+    Subscriber,
+    Workload,
+    planned_faults,
+)
+from tests.adapters.sqlalchemy.durable.service import HOUR, MILLISECOND, rows
+from tests.databases import own_database
+
+DEPENDENCY = "dependency"
+APPLICATIONS = 3
+STALL_SECONDS = 120
+MAX_CALLS_FOR_OTHERS = 100
+READINGS_PER_COMMIT = 4
+QUICK_RETRY = Retry(first_delay=10 * MILLISECOND)
+SPECIAL_RETRY = attrs.evolve(QUICK_RETRY, give_up_on=[RejectedError], pause_on=[OutageError])
+
+
+@attrs.frozen
+class Option:
+    """Arguments of the decorator, and the faults that only a subscriber with them can survive."""
+
+    arguments: dict[str, object]
+    faults: tuple[Fault, ...] = ()
+
+
+OPTIONS = {
+    "allow_commit": Option({"allow_commit": True}),
+    "batch_size": Option({"batch_size": 5}),
+    "concurrency": Option({"concurrency": 3}),
+    "condition": Option({"condition": lambda event: event.number % 3 != 2}),
+    "delay": Option({"delay": 100 * MILLISECOND}),
+    "depends_on": Option({"depends_on": [DEPENDENCY]}),
+    "inbox": Option({"inbox": True}),
+    "latest_only": Option({"latest_only": True}),
+    # A long period lets a call start long after its turn, as it does on a slow machine.
+    "rate_limit": Option({"rate_limit": RateLimit(600, per=HOUR / 60)}),
+    "retry": Option({"retry": SPECIAL_RETRY}, (Fault.REJECTED, Fault.OUTAGE)),
+    "timeout": Option({"timeout": HOUR}, (Fault.HANG,)),
+    "unordered": Option({"ordered": False}),
+    "watermark": Option({"inbox": "watermark", "on_gap": Wait()}),
+}
+REJECTED_PAIRS = [
+    ("batch_size", "watermark"),
+    ("condition", "latest_only"),
+    ("condition", "watermark"),
+    ("latest_only", "unordered"),
+    ("latest_only", "watermark"),
+    ("unordered", "watermark"),
+]
+# `event_type` and `topic` select the events, and `delivery` is an older way to set `delay`.
+NOT_OPTIONS = {"self", "name", "event_type", "topic", "delivery"}
+
+ALLOWED_PAIRS = [
+    (first, second)
+    for first, second in itertools.combinations(sorted(OPTIONS), 2)
+    if (first, second) not in REJECTED_PAIRS
+    and OPTIONS[first].arguments.keys().isdisjoint(OPTIONS[second].arguments)
+]
+
+
+def arguments_of(names):
+    return {key: value for name in names for key, value in OPTIONS[name].arguments.items()}
+
+
+def test_the_table_has_every_option_of_the_decorator():
+    parameters = inspect.signature(Router.subscriber).parameters
+
+    assert arguments_of(OPTIONS).keys() == parameters.keys() - NOT_OPTIONS
+
+
+@pytest.mark.parametrize("pair", REJECTED_PAIRS, ids="+".join)
+def test_the_pairs_that_are_left_out_are_rejected(pair):
+    declare = Router().subscriber("pair", event_type=MeterRead, **arguments_of(pair))
+
+    with pytest.raises(SubscriptionError, match="remove"):
+        declare(lambda _event, _session: None)
+
+
+def runs():
+    """CI runs all pairs on SQLite with one seed."""
+    databases = ["sqlite", "postgresql", "mariadb"]
+    for name, seed, part in itertools.product(databases, range(3), range(APPLICATIONS)):
+        marks = [] if name == "sqlite" else [pytest.mark.service(name)]
+        if (name, seed) != ("sqlite", 0):
+            marks.append(pytest.mark.slow)
+        yield pytest.param(name, seed, part, marks=marks, id=f"{name}-seed{seed}-part{part}")
+
+
+@pytest.fixture
+def database(request, tmp_path):
+    with own_database(request.param, tmp_path) as url:
+        engine = make_sqlite_safe(sa.create_engine(url))
+        yield engine
+        engine.dispose()
+
+
+@pytest.fixture
+def _short_booking_horizon(monkeypatch):
+    """Make a claim end without a turn, as it does with a limit that is too slow for this test."""
+    monkeypatch.setattr(rate_limiter, "_HORIZON", 0.025)
+    monkeypatch.setattr(rate_limiter, "_CLAIM_TIME", 0.02)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("_short_booking_horizon")
+@pytest.mark.parametrize(("database", "seed", "part"), list(runs()), indirect=["database"])
+def test_each_pair_keeps_order_applies_events_once_and_starves_no_aggregate(
+    database, seed, part, new_engine, time_out
+):
+    generator = random.Random(f"{seed} {part}")
+    workload = Workload(database, subscribers_of(generator, seed, part))
+    worker = workload.new_worker(new_engine(), time_out)
+    leaving_worker = workload.new_worker(new_engine(), time_out)
+    Base.metadata.create_all(database)
+    meters = [*METERS] * READINGS_PER_METER
+    generator.shuffle(meters)
+    started_at = time.monotonic()
+
+    with worker:
+        with leaving_worker:
+            for start in range(0, len(meters), READINGS_PER_COMMIT):
+                publisher = generator.choice([worker, leaving_worker])
+                workload.publish(publisher, meters[start : start + READINGS_PER_COMMIT])
+            finish_deliveries(workload, worker, share=0.5)
+        finish_deliveries(workload, worker, share=1)
+        assert effect_problems(workload) == []
+        assert starved_under_steady_traffic(workload, worker) == []
+
+    assert call_problems(workload, started_at) == []
+
+
+def subscribers_of(generator, seed, part):
+    common_faults = [Fault.ERROR, Fault.RETRY_LATER]
+    dependency_faults = planned_faults(generator, common_faults)
+    subscribers = [Subscriber(DEPENDENCY, {"retry": QUICK_RETRY}, Style.THREAD, dependency_faults)]
+    styles = list(Style)
+    for index, pair in enumerate(ALLOWED_PAIRS[part::APPLICATIONS]):
+        arguments = {"retry": QUICK_RETRY} | arguments_of(pair)
+        needs_session = "inbox" in arguments or "allow_commit" in arguments
+        style = Style.SESSION if needs_session else styles[(index + seed) % len(styles)]
+        own_faults = [fault for name in pair for fault in OPTIONS[name].faults]
+        faults = planned_faults(generator, common_faults + own_faults)
+        subscribers.append(Subscriber("+".join(pair), arguments, style, faults))
+    return subscribers
+
+
+def finish_deliveries(workload, app, share):
+    """Wait until this share of the deliveries is finished, and replay the planned dead letters."""
+    expected = share * len(workload.published_at) * len(workload.subscribers)
+    query = "SELECT subscriber, message_id, status, last_error FROM durable_delivery"
+    finished = 0
+    progressed_at = time.monotonic()
+    while finished < expected:
+        time.sleep(0.05)
+        with workload.engine.connect() as connection:
+            deliveries = connection.execute(sa.text(query)).all()
+        unfinished = [row for row in deliveries if row.status not in ("DONE", "SKIPPED")]
+        for name, message_id, status, error in unfinished:
+            if status == "FAILED":
+                assert error.startswith(RejectedError.__name__), f"{name}: {error}"
+                app.subscribers.named(name).replay([message_id])
+        if len(deliveries) - len(unfinished) > finished:
+            finished = len(deliveries) - len(unfinished)
+            progressed_at = time.monotonic()
+        is_stalled = time.monotonic() - progressed_at > STALL_SECONDS
+        assert not is_stalled, f"these deliveries do not finish: {unfinished}"
+
+
+def effect_problems(workload):
+    effects = workload.effects()
+    problems = []
+    for subscriber, meter in itertools.product(workload.subscribers, METERS):
+        arguments = subscriber.arguments
+        applied = effects[subscriber.name, meter]
+        condition = arguments.get("condition", lambda _: True)
+        expected = [
+            number
+            for number in range(1, READINGS_PER_METER + 1)
+            if condition(MeterRead(aggregate_id=meter, number=number))
+        ]
+        if arguments.get("latest_only"):
+            expected = [number for number in expected[:-1] if number in applied] + expected[-1:]
+        in_order = applied if arguments.get("ordered", True) else sorted(applied)
+        if in_order != expected:
+            problems.append(f"{subscriber.name} applied {applied} to {meter}, not {expected}")
+    return problems
+
+
+def starved_under_steady_traffic(workload, app):
+    """Keep all queues filled, and return the aggregates that get no further effect.
+
+    A subscriber's allowance is a number of calls, which does not depend on the machine's speed.
+    """
+    calls = {subscriber.name: subscriber.calls for subscriber in workload.subscribers}
+    max_calls = {name: len(calls[name]) + MAX_CALLS_FOR_OTHERS for name in calls}
+    starved = list(itertools.product(calls, METERS))
+    while starved:
+        names = {name for name, _ in starved}
+        last_call_at = max(calls[name][-1].started_at for name in names)
+        is_stalled = time.monotonic() - last_call_at > STALL_SECONDS
+        if is_stalled or all(len(calls[name]) > max_calls[name] for name in names):
+            break
+        if needs_more_events(workload.engine, names):
+            workload.publish(app, METERS)
+        time.sleep(0.02)
+        effects = workload.effects()
+        starved = [key for key in starved if max(effects[key]) <= READINGS_PER_METER]
+    return starved
+
+
+def needs_more_events(engine, subscribers):
+    """Return whether one of their aggregates has no event behind the one that may be running.
+
+    A faster feed would build a backlog on a slow machine, and each retry would wait for it.
+    """
+    if rows(engine, "SELECT id FROM outbox_message WHERE status <> 'SENT'"):
+        return False
+    query = "SELECT subscriber, aggregate_id FROM durable_delivery WHERE seq IS NOT NULL"
+    unfinished = Counter(rows(engine, query))
+    return any(unfinished[name, meter] < 2 for name in subscribers for meter in METERS)
+
+
+def call_problems(workload, started_at):
+    """Return the calls that were too large or too early. A slow machine only makes them later."""
+    dependency = workload.subscribers[0]
+    dependency_done_at = {(meter, number): at for at, meter, number in dependency.applied}
+    clock_error = 0.005
+    problems = []
+    for subscriber in workload.subscribers:
+        arguments = subscriber.arguments
+        calls = sorted(subscriber.calls, key=lambda call: call.started_at)
+        for index, call in enumerate(calls):
+            earliest = {}
+            if delay := arguments.get("delay"):
+                published_at = max(workload.published_at[reading] for reading in call.readings)
+                earliest["its delay"] = published_at + delay.total_seconds() - clock_error
+            if limit := arguments.get("rate_limit"):
+                earliest["its turn"] = started_at + index * limit.per.total_seconds() / limit.calls
+            if "depends_on" in arguments:
+                earliest["its dependency"] = max(
+                    dependency_done_at.get(reading, float("inf")) for reading in call.readings
+                )
+            problems += [
+                f"{subscriber.name} got {call.readings} before {reason}"
+                for reason, moment in earliest.items()
+                if call.started_at < moment
+            ]
+            if len(call.readings) > arguments.get("batch_size", 1):
+                problems.append(f"{subscriber.name} got too many events: {call.readings}")
+    return problems

@@ -1,0 +1,115 @@
+"""The shared schedule of a rate limit, and which applications need its table."""
+
+import datetime as dt
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.durable.rate_limiter import TurnRequest
+from pragmatic_ddd.errors import OutboxSchemaError
+from pragmatic_ddd_app import RateLimit, Router
+from pragmatic_ddd_sqlalchemy import rate_limit_ddl, rate_limit_table, validate_schema
+from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
+from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    TABLES,
+    Step,
+    an_app,
+    on_every_database,
+    on_postgresql,
+)
+
+TABLE = rate_limit_table(sa.MetaData())
+HOURLY = TurnRequest(turns=1, interval=3600.0, earliest=0.0, latest=0.5)
+
+
+@pytest.fixture
+def schedule_of(engine):
+    with engine.begin() as connection:
+        TABLE.drop(connection, checkfirst=True)
+        for statement in rate_limit_ddl(engine.dialect.name):
+            connection.exec_driver_sql(statement)
+    validate_schema(engine, TABLE)
+    transactions = DeliveryTransactions(engine, TABLES, HOUR)
+    yield lambda group, name: SqlAlchemyTurnSchedule(transactions, TABLE, group, name)
+    transactions.close()
+
+
+@on_every_database
+def test_concurrent_bookings_get_consecutive_turns(schedule_of):
+    request = TurnRequest(turns=3, interval=100.0, earliest=50.0, latest=10_000.0)
+    with ThreadPoolExecutor(4) as pool:
+        bookings = sorted(pool.map(schedule_of("shop", "mail").book, [request] * 12))
+    gaps = [later.first_turn - first.first_turn for first, later in itertools.pairwise(bookings)]
+    assert gaps == pytest.approx([300] * 11)
+    assert bookings[0].first_turn - bookings[0].clock.database_time == pytest.approx(50, abs=20)
+
+
+@on_every_database
+def test_a_rejection_books_nothing_and_a_changed_limit_applies_at_once(schedule_of):
+    schedule = schedule_of("shop", "mail")
+    first = schedule.book(HOURLY)
+    for _ in range(2):
+        rejected = schedule.book(HOURLY)
+        assert not rejected.is_granted
+        assert rejected.first_turn - first.first_turn == pytest.approx(3600)
+    assert schedule.book(HOURLY._replace(interval=0.1)).is_granted
+    assert not schedule.book(HOURLY).is_granted
+    assert schedule_of("shop", "pdf").book(HOURLY).is_granted
+    assert schedule_of("billing", "mail").book(HOURLY).is_granted
+
+
+@on_postgresql
+def test_a_booking_is_one_statement(schedule_of, engine):
+    schedule = schedule_of("shop", "mail")
+    schedule.book(HOURLY)
+    statements = []
+    sa.event.listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+    assert schedule.book(HOURLY._replace(interval=0.1)).is_granted
+    assert len(statements) == 1
+
+
+def test_only_a_consumer_with_a_rate_limit_needs_the_table(new_engine, tmp_path):
+    metadata = sa.MetaData()
+    app = an_app(new_engine(f"sqlite:///{tmp_path}/new.db"), metadata=metadata)
+    app.subscriber("pdf", event_type=Step)(lambda _: None)
+    metadata.create_all(app.engine)
+    assert TABLE.name not in metadata.tables
+
+    app.subscriber("mail", event_type=Step, rate_limit=RateLimit(1, HOUR))(lambda _: None)
+    assert TABLE.name in [table.name for table in app.tables]
+    with pytest.raises(OutboxSchemaError, match=r"durable_rate_limit does not .* after declaring"):
+        app.start()
+    assert any(TABLE.name in finding.problem for finding in app.diagnose())
+    app.start(roles="write")
+    app.shutdown()
+
+    metadata.create_all(app.engine)
+    with app:
+        assert app.is_running
+
+
+@pytest.mark.parametrize(
+    ("calls", "per", "error", "message"),
+    [
+        (0, HOUR, ValueError, "'calls' must be >= 1"),
+        (-1, HOUR, ValueError, "'calls' must be >= 1"),
+        (0.5, HOUR, TypeError, "expected an int"),
+        (1, dt.timedelta(), ValueError, "'per' must be >= 0:00:01"),
+        (1, 60, TypeError, "expected a timedelta"),
+    ],
+)
+def test_an_invalid_limit_is_rejected(calls, per, error, message):
+    with pytest.raises(error, match=message):
+        RateLimit(calls, per=per)
+
+
+def test_a_router_adds_the_table_after_its_application_was_created(new_engine):
+    metadata = sa.MetaData()
+    router = Router()
+    app = an_app(new_engine(), metadata=metadata, routers=[router])
+    router.subscriber("mail", event_type=Step, rate_limit=RateLimit(1, HOUR))(lambda _: None)
+    assert metadata.tables[TABLE.name] in app.tables

@@ -1,0 +1,55 @@
+"""The console's pages for durable subscribers."""
+
+from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
+from tests.adapters.console.visitor import text_of, visitor_of
+from tests.adapters.sqlalchemy.durable.service import an_app, states
+from tests.adapters.sqlalchemy.operations.shop import GROUP, RETRY
+
+SHIP = f"/subscriber?subscriber=ship&consumer_group={GROUP}"
+
+
+def test_the_overview_leads_to_tracebacks_and_actions(shop, caplog):
+    shop.fail("a1 a2 b1")
+    shop.fail("c1", RETRY)
+    visitor = visitor_of(shop.app)
+    page = visitor.click(visitor.get("/"), "ship")
+    assert "in ship\n&lt;b&gt;\\x1b[2J" in page.text
+    assert "Blocked in ship" in text_of(visitor.get("/blocked"))
+
+    skipped = visitor.submit(visitor.click(page, "Skip"), reason="a test")
+    visitor.submit(visitor.click(visitor.click(page, "Dead letters by error"), "Replay 2"))
+
+    assert "skipped by operator: a test" in text_of(skipped)
+    assert states(shop.engine) == [("PENDING", 0)] * 3 + [("SKIPPED", 1)]
+    assert f"skip (subscriber 'ship' of '{GROUP}') by 'operator'" in caplog.text
+
+
+def test_only_an_operator_sees_the_name_of_the_service(shop):
+    app = an_app(shop.engine, source="/warehouse", store=shop.app.store)
+
+    assert "/warehouse at 20" in text_of(visitor_of(app).get("/"))
+    assert "warehouse" not in visitor_of(app, auth=lambda _: None).get("/").text
+
+
+def test_a_pause_needs_a_token_and_a_writable_console(shop):
+    visitor, reader = visitor_of(shop.app), visitor_of(shop.app, read_only=True)
+    page = visitor.get("/subscribers")
+    reader.client.cookies = visitor.client.cookies
+
+    assert visitor.submit(page, csrf="0" * 64).status_code == 403
+    assert reader.submit(page).status_code == 403
+    assert "Pause" not in text_of(reader.get(SHIP))
+    paused = visitor.submit(page)
+    assert "Paused by an operator" in text_of(paused)
+    assert "Active" in text_of(visitor.submit(paused))
+
+
+def test_a_console_reaches_only_the_groups_that_it_was_given(shop):
+    shop.store_of("other")
+    other, outbox = "/dead-letters" + SHIP.replace(GROUP, "other"), shop.app.operations
+    everything = visitor_of(outbox, subscribers=SubscriberOperations(outbox.store))
+
+    assert visitor_of(shop.app).get(other).status_code == 404
+    assert visitor_of(outbox).get(SHIP).status_code == 404
+    assert everything.get(other).status_code == 200
+    assert everything.get(f"{other}%00").status_code == 404

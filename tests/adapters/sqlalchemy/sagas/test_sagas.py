@@ -1,0 +1,411 @@
+"""Sagas: races, early and late events, and timeouts, on each database."""
+
+import asyncio
+import contextlib
+import datetime as dt
+import threading
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pragmatic_ddd import Saga, handles, starts_with
+from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_app import MessageContext, Retry, Router
+from tests.adapters.app.shop import eventually
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    TABLES,
+    Echo,
+    change,
+    on_every_database,
+    on_postgresql,
+    rows,
+    states,
+)
+from tests.adapters.sqlalchemy.durable.workflow import (
+    EVENTS,
+    Begun,
+    Moved,
+    Noticed,
+    Parcel,
+    TimedOut,
+    Trip,
+    a_saga_app,
+    idle,
+    logs,
+    make_due,
+    outbox_events,
+    send,
+    timer_names,
+)
+
+
+@pytest.fixture
+def ignored():
+    return []
+
+
+@pytest.fixture
+def app(new_engine, ignored):
+    class Metrics(NoMetrics):
+        def saga_event_ignored(self, _saga, _event_type, reason):
+            ignored.append(reason)
+
+    app = a_saga_app(new_engine(), sagas=[], metrics=Metrics())
+    app.saga(Trip, retry=Retry(attempts=1))
+    return app
+
+
+def racing_app(engine):
+    """Return an application that starts four events at the same moment."""
+    barrier = threading.Barrier(4)
+
+    def together(context):
+        if context.event.label == "race":
+            barrier.wait(20)
+        return contextlib.nullcontext()
+
+    app = a_saga_app(engine, sagas=[], middleware=[together])
+    app.saga(Trip, concurrency=4)
+    return app
+
+
+def instances(engine):
+    return rows(engine, "SELECT status, handled, ignored FROM durable_saga ORDER BY saga_key")
+
+
+def dead_letters(engine):
+    columns = "message_id, saga_key, last_error"
+    return rows(engine, f"SELECT {columns} FROM durable_delivery WHERE status = 'FAILED'")
+
+
+@on_every_database
+def test_concurrent_starting_events_apply_to_one_instance(new_engine, database):
+    with racing_app(new_engine()) as app:
+        for source, key in zip("abcd", "kkkl", strict=True):
+            send(app, Begun, "race", key, source)
+        idle(app)
+    assert logs(database) == {"k": "race race race", "l": "race"}
+    assert instances(database) == [("RUNNING", 3, 0), ("RUNNING", 1, 0)]
+    assert not states(database, "failures > 0")
+
+
+@on_every_database
+@pytest.mark.parametrize("first", [Begun, Moved])
+def test_events_that_race_for_an_instance_use_no_attempts(new_engine, database, first):
+    with racing_app(new_engine()) as app:
+        send(app, first, "first")
+        idle(app)
+        for source, kind in zip("abcd", [Moved, Begun, Moved, Moved], strict=True):
+            send(app, kind, "race", source=source)
+        idle(app)
+    assert sorted(logs(database)["k"].split()) == ["first", *["race"] * 4]
+    assert not states(database, "failures > 0")
+
+
+@on_postgresql
+def test_lasting_contention_for_an_instance_uses_no_attempt(app, database):
+    conflicts = ["DO $$ BEGIN RAISE serialization_failure; END $$"] * 9  # one call retries 8 times
+
+    @sa.event.listens_for(app.engine, "before_cursor_execute", retval=True, named=True)
+    def conflict(statement, parameters, **_):
+        if conflicts and statement.startswith("INSERT INTO trips"):
+            return conflicts.pop(), {}
+        return statement, parameters
+
+    with app:
+        send(app, Begun, "x")
+        eventually(lambda: logs(database) or dead_letters(database))
+    assert (logs(database), conflicts) == ({"k": "x"}, [])
+
+
+@on_every_database
+def test_early_events_wait_in_order_without_blocking_the_start(app, database, ignored):
+    with app:
+        send(app, Noticed, "dropped", "other")
+        for kind, label in [(Moved, "1"), (Moved, "2"), (Begun, "start"), (Noticed, "3")]:
+            send(app, kind, label)
+        idle(app)
+    assert logs(database) == {"k": "start 1 2 3"}
+    assert (instances(database), ignored) == ([("RUNNING", 4, 0)], ["missing"])
+    assert not timer_names(database)
+
+
+@on_every_database
+@pytest.mark.parametrize(("is_skipped", "log"), [(False, "now early"), (True, "now")])
+def test_an_event_whose_saga_does_not_start_fails_visibly(app, database, is_skipped, log):
+    with app:
+        send(app, Moved, "early")
+        idle(app)
+        make_due(database)
+        idle(app)
+        ((message_id, key, error),) = dead_letters(database)
+        assert key == "k"
+        assert "has not started within durable.saga-start-timeout" in error
+        subscriber = app.subscribers.named("durable.trip")
+        if is_skipped:
+            subscriber.skip([message_id], by="test", reason="obsolete")
+        send(app, Begun, "now")
+        idle(app)
+        assert logs(database) == {"k": f"{log} timeout+echo"}
+        subscriber.replay([message_id])
+        idle(app)
+    assert logs(database) == {"k": f"{log} timeout+echo"}
+    assert not dead_letters(database)
+
+
+@on_every_database
+def test_a_completed_saga_ignores_and_counts_later_events(app, database, ignored):
+    with app:
+        for kind, label in [(Moved, "end"), (Moved, "x"), (Begun, "later"), (Begun, "x")]:
+            send(app, kind, label)
+        idle(app)
+    assert logs(database) == {"k": "later end"}
+    assert (instances(database), ignored) == ([("COMPLETED", 2, 2)], ["completed"] * 2)
+    assert not timer_names(database)
+
+
+@on_every_database
+@pytest.mark.parametrize(
+    ("label", "reason", "timers"),
+    [("cancel", "cancelled", []), ("later", "cancelled", ["limit"]), ("end", "completed", [])],
+)
+def test_a_timeout_that_is_withdrawn_after_it_has_fired_stays_silent(
+    app, database, ignored, *, label, reason, timers
+):
+    with app:
+        send(app, Begun, "later")
+        idle(app)
+        app.subscribers.named("durable.trip").pause()
+        send(app, Moved, label)
+        idle(app)
+        make_due(database)
+        idle(app)
+        assert len(states(database, "status = 'PENDING'")) == 2
+        app.subscribers.named("durable.trip").resume()
+        idle(app)
+    assert logs(database) == {"k": f"later {label}"}
+    assert (ignored, timer_names(database)) == ([reason], timers)
+
+
+@on_every_database
+@pytest.mark.parametrize("kind", [Begun, Moved])
+def test_a_timeout_keeps_its_context_and_is_not_published(new_engine, database, kind, caplog):
+    app, seen = a_saga_app(new_engine(), propagate=["tenant"]), []
+
+    @app.subscriber("other")
+    def other(_: Echo | TimedOut, context: MessageContext):
+        seen.append((type(context.event), context.correlation_id, context.headers["tenant"]))
+
+    cause = send(a_saga_app(new_engine(), headers=lambda: {"tenant": "acme"}), kind, "now")
+    send(app, Begun, "unrelated")
+    with app:
+        eventually(lambda: seen)
+        idle(app)
+    assert seen == [(Echo, cause.event_id, "acme")]
+    assert [type(one) for one in outbox_events(app)] == [kind, Begun, Echo]
+    assert "subscriber 'other' will not receive the durable.timed-out" in caplog.text
+    assert not timer_names(database)
+
+
+@on_every_database
+def test_a_failure_rolls_back_state_events_and_timers(app, database):
+    with app:
+        send(app, Begun, "later")
+        send(app, Moved, "echo+end+fail")
+        idle(app)
+    assert (logs(database), timer_names(database)) == ({"k": "later"}, ["limit"])
+    assert (instances(database), len(outbox_events(app))) == ([("RUNNING", 1, 0)], 2)
+    assert [one[1:] for one in dead_letters(database)] == [("k", "ValueError: as instructed")]
+
+
+@pytest.mark.parametrize("key", [None, "", "longer than its column"])
+def test_an_invalid_key_is_dead_lettered_at_once(new_engine, database, key):
+    with a_saga_app(new_engine()) as app:
+        send(app, Begun, "x", key)
+        idle(app)
+    ((*_, error),) = dead_letters(database)
+    assert f"must be 1 to 10 printable characters without surrounding spaces, got {key!r}" in error
+
+
+def test_a_timeout_without_a_method_is_rejected(app, database):
+    with app:
+        send(app, Begun, "publish")
+        idle(app)
+    assert "schedules durable.echo, but does not handle it" in dead_letters(database)[0][2]
+
+
+@on_every_database
+def test_a_purged_instance_does_not_start_again(app, database):
+    for kind, label, key in [(Begun, "end", "k"), (Begun, "x", "running"), (Moved, "x", "waiting")]:
+        send(app, kind, label, key)
+    with app:
+        idle(app)
+    past = dt.datetime.now(dt.UTC) - 31 * 24 * HOUR
+    change(database, TABLES.sagas, status_at=past, updated_at=past)
+    with app:
+        eventually(lambda: [one[0] for one in instances(database)] == ["RUNNING", "WAITING"])
+        send(app, Begun, "again")
+        idle(app)
+    assert logs(database)["k"] == "end"
+    assert "has a row but no instance" in dead_letters(database)[0][2]
+
+
+def test_a_timer_that_is_set_after_the_completion_is_removed(app, database, ignored):
+    with app:
+        send(app, Begun, "end")
+        idle(app)
+        with app.session() as session, session.begin():
+            session.get(Trip, "k").follow(Moved(aggregate_id="a", label="now"))
+        idle(app)
+    assert (timer_names(database), ignored) == ([], ["completed"])
+
+
+def test_a_list_that_is_changed_in_place_is_stored_and_not_shared(app):
+    with app:
+        for key, source in ["ka", "lb", "kc"]:
+            send(app, Begun, "x", key, source)
+            idle(app)
+    with app.session() as session:
+        assert [session.get(Trip, key).sources for key in "kl"] == [["a", "c"], ["b"]]
+
+
+def test_after_a_downtime_timeouts_wait_for_the_events_in_the_outbox(app, database):
+    with app:
+        send(app, Begun, "later")
+        idle(app)
+    send(app, Moved, "end")
+    make_due(database)
+    change(database, app.store.table, due_at=dt.datetime.now(dt.UTC) + dt.timedelta(seconds=1))
+    with app:
+        idle(app)
+    assert logs(database) == {"k": "later end"}
+
+
+def test_a_start_that_fails_for_an_early_event_names_it(app, database):
+    with app:
+        send(app, Moved, "fail")
+        send(app, Begun, "x")
+        idle(app)
+    assert "raised for durable.moved, which was waiting" in dead_letters(database)[0][2]
+
+
+def test_a_release_without_their_method_keeps_timeouts_and_early_events(app, database, monkeypatch):
+    with app:
+        send(app, Begun, "later")
+        idle(app)
+    make_due(database)
+    monkeypatch.setitem(Trip.follow.__annotations__, "event", Moved)
+    with a_saga_app(app.engine) as other:
+        send(other, Moved, "x", "early")
+        idle(other)
+    assert "no longer handles" in str(rows(database, "SELECT last_error FROM durable_timer"))
+    monkeypatch.setitem(Trip.follow.__annotations__, "event", TimedOut)
+    with a_saga_app(app.engine) as other:
+        send(other, Begun, "x", "early")
+        idle(other)
+    assert states(database, "saga_key = 'early'") == [("RETRYING", 0)]
+
+
+@on_every_database
+def test_the_application_can_add_and_complete_a_saga_itself(app, database):
+    with app, app.session() as session:
+        send(app, Moved, "later")
+        idle(app)
+        session.add(Trip(id="k", log="added"))
+        session.commit()
+        idle(app)
+        assert (logs(database), timer_names(database)) == ({"k": "added later"}, ["limit"])
+        session.get(Trip, "k").complete()
+        session.commit()
+    assert (instances(database), timer_names(database)) == ([("COMPLETED", 1, 0)], [])
+
+
+@on_every_database
+def test_the_saga_of_a_router_runs_on_an_async_engine(app, database):
+    name = database.url.get_backend_name()
+    driver = {"sqlite": "aiosqlite", "postgresql": "asyncpg"}.get(name, "aiomysql")
+    engine = create_async_engine(database.url.set(drivername=f"{name}+{driver}"))
+    send(app, Moved, "now")
+    send(app, Begun, "start")
+    app = a_saga_app(engine, sagas=[], routers=[Router(sagas=[Trip])])
+
+    async def main():
+        async with app.lifespan():
+            await asyncio.to_thread(idle, app)
+
+    asyncio.run(main())
+    assert logs(database) == {"k": "start now timeout+echo"}
+
+
+@pytest.mark.parametrize("topic", [None, {TimedOut: None}])
+def test_a_timeout_needs_no_topic(new_engine, caplog, topic):
+    class Topics:
+        def resolve(self, event_type, **_):
+            return {one.event_type: "shop" for one in EVENTS[:-1]}[event_type]
+
+    (router := Router()).saga(Trip, topic=topic)
+    arguments = {"broker": "redis://127.0.0.1:1", "topic": Topics(), "group": "shop"}
+    app = a_saga_app(new_engine(), sagas=[], routers=[router], **arguments)
+    assert app._subscriptions.topics(["consume"], published=True) == ["shop"]
+    assert ("durable.timed-out has no topic" in caplog.text) is (topic is None)
+
+
+class NeverStarts(Saga, name="durable.never"):
+    @handles(repr)
+    def moved(self, event: Moved): ...
+
+
+class Unmapped(NeverStarts):
+    @starts_with(repr)
+    def begun(self, event: Begun): ...
+
+
+class Clashing(Unmapped):
+    moved: bool
+
+
+class Incomplete(Unmapped):
+    total: int
+
+
+class Ambiguous(Unmapped):
+    @handles(repr)
+    def again(self, event: Moved): ...
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ({"durable": False}, "durable=True"),
+        ({"sagas": Trip}, "must be a list"),
+        ({"sagas": [Parcel]}, "subclass of Saga"),
+        ({"sagas": [Trip, Trip]}, "declare it once"),
+        ({"sagas": [NeverStarts]}, "no starting method"),
+        ({"sagas": [Clashing]}, "moved is both a field and a method"),
+        ({"sagas": [Incomplete]}, "give its other fields defaults"),
+        ({"sagas": [Unmapped]}, "map it first"),
+        ({"sagas": [Ambiguous]}, "moved and again both handle Moved"),
+    ],
+)
+def test_an_invalid_saga_is_rejected_with_the_fix(new_engine, arguments, text):
+    with pytest.raises((SubscriptionError, TypeError), match=text):
+        a_saga_app(new_engine(), **arguments)
+
+
+def test_cancelling_an_early_event_keeps_the_later_ones(app, database):
+    with app:
+        send(app, Moved, "cancelled")
+        idle(app)
+        (timer,) = app.timers.search().entries
+        send(app, Moved, "kept")
+        idle(app)
+        assert app.timers.cancel([timer.id]) == 1
+
+        send(app, Begun, "start")
+        idle(app)
+
+    assert logs(database) == {"k": "start kept"}
+    assert not timer_names(database)
