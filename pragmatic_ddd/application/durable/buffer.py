@@ -68,17 +68,8 @@ class ClaimBuffer:
     def demand(self) -> int:
         """Return how many deliveries to claim now."""
         with self._lock:
-            concurrency = self.subscriber.concurrency
-            pace = self._seconds_per_delivery
             idle = self._idle_workers()
-            stalled = time.monotonic() - _MAX_HOLD_SECONDS
-            ahead = 0
-            if (
-                self._claims_ahead
-                and pace
-                and (idle or next(reversed(self._running.values()), 0.0) > stalled)
-            ):
-                ahead = min(int(concurrency * _PREFETCH_SECONDS / pace), self._max_prefetch)
+            ahead = self._prefetch()
             if not idle and self._ready_deliveries >= ahead // 2:
                 return 0
             batch_size = self._batch_size()
@@ -89,6 +80,14 @@ class ClaimBuffer:
         """Return how many deliveries could start now."""
         with self._lock:
             return min(self._idle_workers() * self._batch_size(), MAX_BATCH_SIZE)
+
+    def prefetch_capacity(self) -> int:
+        """Return how many new deliveries may be claimed on insert to wait here for a worker."""
+        if self.subscriber.limiter is not None:  # its turns go to the events that waited longest
+            return 0
+        with self._lock:
+            # Only half, so that ``demand`` still asks for the events of other processes.
+            return max(self._prefetch() // 2 - self._ready_deliveries, 0)
 
     def add(self, queues: Sequence[ClaimedQueue]) -> None:
         """Add claimed queues."""
@@ -158,6 +157,16 @@ class ClaimBuffer:
 
     def _idle_workers(self) -> int:
         return 0 if self._ready else self.subscriber.concurrency - len(self._running)
+
+    def _prefetch(self) -> int:
+        """Return how many deliveries the workers are expected to start soon."""
+        pace = self._seconds_per_delivery
+        now = time.monotonic()
+        last_start = next(reversed(self._running.values()), now)
+        is_stalled = not self._idle_workers() and now - last_start >= _MAX_HOLD_SECONDS
+        if is_stalled or not pace or not self._claims_ahead:
+            return 0
+        return min(int(self.subscriber.concurrency * _PREFETCH_SECONDS / pace), self._max_prefetch)
 
     def _is_current(self, queue: ClaimedQueue) -> bool:
         is_held = not self._is_closed and time.monotonic() < self._held_until[queue]

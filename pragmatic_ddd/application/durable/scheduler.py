@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from weakref import WeakSet
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
-from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE, DurableConfig
 from pragmatic_ddd.application.durable.processing import WAIT_BACKOFF, DeliveryProcessor, Item
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import WorkerReplaced
@@ -34,6 +34,9 @@ _logger = logging.getLogger(__name__)
 _BUSY_TICK_SECONDS = 0.25
 _IDLE_TICK_SECONDS = 1.0
 _RELEASE_SECONDS = 3.0
+# How long after a claim has become due a fast subscriber still claims new events on insert. Without
+# this, the events that arrive during each claim would make the next claim necessary.
+_MAX_OVERTAKING_SECONDS = 0.1
 _RENEW_AT = 2 / 3  # of the lease remaining
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=2))
 _LOCK_BACKOFF = Backoff(base=dt.timedelta(milliseconds=5), cap=dt.timedelta(milliseconds=500))
@@ -68,12 +71,13 @@ class DeliveryScheduler:
             for subscriber in subscribers
         }
         self._with_dependents = {name for names in self._dependencies.values() for name in names}
+        # When each subscriber's next claim is or became due. It is zero while there is a backlog.
         self._claim_at = dict.fromkeys(self._buffers, 0.0)
         self._poll_at = 0.0
         # A tick sends no statement. It notices the claims of ``submit`` in time to renew them.
         self._idle_tick = min(_IDLE_TICK_SECONDS, config.lease.total_seconds() / 4)
         self._claiming_on_insert = threading.Lock()
-        self._woken: set[str] = set()
+        self._woken_at: dict[str, float] = {}  # the next round moves these to ``_claim_at``
         self._to_release: list[ClaimedQueue] = []
         self._is_releasing = False
         # Under steady traffic, queues that no known event waits for are released once per tick.
@@ -124,21 +128,23 @@ class DeliveryScheduler:
         self.activity = object()
         if names := self._buffers.keys() & subscribers:
             self._deferrable = WeakSet()  # the new events may be in those queues
-            self._woken.update(names)
+            now = time.monotonic()
+            for name in names:
+                self._woken_at.setdefault(name, now)
             self._wake_up.notify()
 
     def submit(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
-        """Store events, and pass them to idle workers without a separate claim. Thread-safe.
+        """Store events, and pass them to the workers without a separate claim. Thread-safe.
 
         Returns:
             The event names that have a subscriber.
         """
         with contextlib.ExitStack() as stack:
             requests: list[ClaimRequest] = []
-            # Concurrent callers would claim for the same idle worker.
+            # Concurrent callers would claim for the same capacity.
             if self._claiming_on_insert.acquire(blocking=False):
                 stack.callback(self._claiming_on_insert.release)
-                requests = self._requests_of_idle_subscribers(events)
+                requests = self._requests_on_insert(events)
             deferrable = self._deferrable  # read first, so that any later ``wake`` discards it
             stored = self._store.store_and_claim(events, requests)
             names = {name for names in stored.subscribers.values() for name in names}
@@ -195,7 +201,7 @@ class DeliveryScheduler:
         if not self._processor.is_in_handler:  # the thread waits for that handler
             self._thread.join(seconds + 2 * _RELEASE_SECONDS)
 
-    def _requests_of_idle_subscribers(self, events: Sequence[ReceivedEvent]) -> list[ClaimRequest]:
+    def _requests_on_insert(self, events: Sequence[ReceivedEvent]) -> list[ClaimRequest]:
         if not self.is_alive or self._failures or self._stop_at != math.inf:
             return []
         event_types = {event.message.event_type for event in events}
@@ -203,10 +209,20 @@ class DeliveryScheduler:
             buffer.subscriber.request(limit)
             for name, buffer in self._buffers.items()
             if not event_types.isdisjoint(buffer.subscriber.handlers)
-            and not self._is_claim_due(name)  # new events must not keep overtaking a backlog
-            and self._processor.throttled_until(name) <= time.monotonic()
-            and (limit := buffer.idle_capacity())
+            and (limit := self._limit_on_insert(buffer))
         ]
+
+    def _limit_on_insert(self, buffer: ClaimBuffer) -> int:
+        name = buffer.subscriber.name
+        now = time.monotonic()
+        if self._processor.throttled_until(name) > now:
+            return 0
+        overdue_seconds = now - self._claim_due_at(name)
+        if overdue_seconds < 0:
+            return min(buffer.idle_capacity() + buffer.prefetch_capacity(), MAX_BATCH_SIZE)
+        if overdue_seconds < _MAX_OVERTAKING_SECONDS:
+            return buffer.prefetch_capacity()
+        return 0  # new events must not keep overtaking a backlog
 
     def _hand_over(self, queues: Sequence[ClaimedQueue]) -> None:
         for name in dict.fromkeys(queue.subscriber for queue in queues):
@@ -217,8 +233,8 @@ class DeliveryScheduler:
                 # A task would inherit the caller's context.
                 contextvars.Context().run(self._start_workers, buffer)
 
-    def _is_claim_due(self, subscriber: str) -> bool:
-        return subscriber in self._woken or self._claim_at[subscriber] <= time.monotonic()
+    def _claim_due_at(self, subscriber: str) -> float:
+        return min(self._woken_at.get(subscriber, math.inf), self._claim_at[subscriber])
 
     def _has_claims(self) -> bool:
         is_empty = all(buffer.is_empty for buffer in self._buffers.values())
@@ -311,12 +327,13 @@ class DeliveryScheduler:
             }
             for name, dependencies in self._dependencies.items():
                 if name in with_more_work or not names.isdisjoint(dependencies):
-                    self._claim_at[name] = 0.0
+                    self._claim_at[name] = min(self._claim_at[name], time.monotonic())
         self._is_releasing = bool(self._to_release)
 
     def _claim(self) -> None:
-        while self._woken:
-            self._claim_at[self._woken.pop()] = 0.0
+        while self._woken_at:
+            name, woken_at = self._woken_at.popitem()
+            self._claim_at[name] = min(self._claim_at[name], woken_at)
         for name, claim_at in self._claim_at.items():
             self._claim_at[name] = max(claim_at, self._processor.throttled_until(name))
         now = time.monotonic()
@@ -336,7 +353,7 @@ class DeliveryScheduler:
         for request, claim in zip(requests, claims, strict=True):
             name = request.subscriber
             wait = math.inf if claim.next_in is None else claim.next_in.total_seconds()
-            self._claim_at[name] = min(now + wait, self._poll_at)
+            self._claim_at[name] = min(now + wait, self._poll_at) if wait > 0 else 0.0
             self.paused[name] = claim.is_paused
             if claim.is_paused:
                 self._buffers[name].expire()
@@ -377,10 +394,11 @@ class DeliveryScheduler:
                 for queue in (item.queue for item in batch if item.queue.may_continue):
                     queue.result = result
             buffer.put_back(batch)
-            if self._is_claim_due(name) and buffer.demand():
+            if self._claim_due_at(name) <= time.monotonic() and buffer.demand():
                 self._wake_up.notify()
             batches += 1
-            is_deferred = batches == 1 and all(self._may_defer(item.queue) for item in batch)
+            if batches == 1 or is_deferred:
+                is_deferred = all(self._may_defer(item.queue) for item in batch)
         if not is_deferred:
             self._wake_up.notify()
 

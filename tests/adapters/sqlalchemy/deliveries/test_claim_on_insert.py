@@ -1,7 +1,8 @@
-"""A process claims a new event in the statement that stores it, if it can start it at once."""
+"""A process claims a new event in the statement that stores it, if it can start it soon."""
 
 import contextvars
 import threading
+import time
 
 import attrs
 import pytest
@@ -16,6 +17,7 @@ from pragmatic_ddd.application.durable.subscribers import (
     ThreadWorkers,
 )
 from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.threads import WakeUp
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
@@ -107,7 +109,10 @@ def warm_up(app, handled, claimed_on_insert):
     pytest.fail("no event was claimed on insert")
 
 
-def test_a_busy_process_leaves_new_events_to_others(app, database, claimed_on_insert):
+def test_a_slow_subscriber_leaves_new_events_to_others(
+    app, database, claimed_on_insert, monkeypatch
+):
+    monkeypatch.setattr("pragmatic_ddd.application.durable.buffer._PREFETCH_SECONDS", 0)
     handled = []
     may_return = threading.Event()
 
@@ -189,6 +194,142 @@ def test_a_new_event_does_not_overtake_a_known_backlog(scheduler, warm_store, cl
     scheduler.submit(events("b1"))
 
     assert not claimed_on_insert
+
+
+class Clock:
+    """The time of the scheduler and its buffers, which only the test advances."""
+
+    def __init__(self):
+        self.now = time.monotonic()
+
+    def monotonic(self):
+        return self.now
+
+
+@pytest.fixture
+def clock(scheduler, monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr("pragmatic_ddd.application.durable.scheduler.time", clock)
+    monkeypatch.setattr("pragmatic_ddd.application.durable.buffer.time", clock)
+    return clock
+
+
+@pytest.fixture
+def busy_buffer(scheduler, clock, claimed_on_insert):
+    """Its only worker is handling an event. It claims four events ahead, two of them on insert."""
+    buffer = scheduler._buffers["ship"]
+    buffer._seconds_per_delivery = 0.09
+    scheduler.submit(events("z1"))
+    assert buffer.take()
+    claimed_on_insert.clear()
+    return buffer
+
+
+def test_a_busy_subscriber_claims_half_of_its_prefetch_on_insert(
+    scheduler, busy_buffer, claimed_on_insert
+):
+    for label in ("a1", "b1", "c1"):
+        scheduler.submit(events(label))
+
+    assert labels(claimed_on_insert) == "a1 b1"
+
+
+@pytest.mark.usefixtures("busy_buffer")
+@pytest.mark.parametrize("obstacle", ["stalled", "rate limit", "latest_only", "pause", "shutdown"])
+def test_a_busy_subscriber_claims_nothing_that_it_may_not_start_soon(
+    scheduler, clock, database, claimed_on_insert, obstacle
+):
+    buffer = scheduler._buffers["ship"]
+    if obstacle == "stalled":
+        clock.now += 1.5
+    elif obstacle == "rate limit":
+        buffer.subscriber = attrs.evolve(buffer.subscriber, limiter=object())
+    elif obstacle == "latest_only":
+        buffer._claims_ahead = False
+    elif obstacle == "pause":
+        change(database, TABLES.subscriptions, is_paused=1)
+    else:
+        scheduler._stop_at = clock.now
+
+    scheduler.submit(events("a1"))
+
+    assert not claimed_on_insert
+
+
+def test_new_events_overtake_a_due_claim_only_briefly(
+    scheduler, busy_buffer, clock, claimed_on_insert
+):
+    scheduler.wake(["ship"])
+    clock.now += 0.06
+    scheduler.submit(events("a1"))
+    scheduler.wake(["ship"])
+    clock.now += 0.06
+    scheduler.submit(events("b1"))
+
+    assert labels(claimed_on_insert) == "a1"
+
+
+def test_a_wake_up_during_a_claim_still_ends_the_overtaking(
+    scheduler, busy_buffer, clock, claimed_on_insert, monkeypatch
+):
+    claim_queues = SqlAlchemyDeliveryStore.claim
+
+    def claim_and_wake(*arguments):
+        claims = claim_queues(*arguments)
+        scheduler.wake(["ship"])
+        return claims
+
+    monkeypatch.setattr(SqlAlchemyDeliveryStore, "claim", claim_and_wake)
+    scheduler.wake(["ship"])
+    scheduler._round()
+    clock.now += 0.2
+
+    scheduler.submit(events("a1"))
+
+    assert not claimed_on_insert
+
+
+def test_nothing_overtakes_the_backlog_that_a_claim_has_left(
+    scheduler, busy_buffer, warm_store, claimed_on_insert
+):
+    warm_store.store(events("a1 b1 c1 d1 e1 f1"))
+    scheduler.wake(["ship"])
+    scheduler._round()
+    while busy_buffer.take():
+        pass
+    assert busy_buffer.prefetch_capacity()
+
+    scheduler.submit(events("g1"))
+
+    assert not claimed_on_insert
+
+
+def test_events_claimed_ahead_are_released_if_the_handler_stalls(
+    scheduler, busy_buffer, clock, warm_store, claimed_on_insert
+):
+    scheduler.submit(events("a1"))
+    assert labels(claimed_on_insert) == "a1"
+    clock.now += 1.5
+
+    scheduler._round()
+
+    assert labels(claim(warm_store)) == "a1"
+
+
+def test_consecutive_events_share_a_deferred_release(scheduler, busy_buffer, monkeypatch):
+    def finish_batch(_processor, _subscriber, batch, _replace_worker):
+        batch[0].queue.finished += 1
+
+    monkeypatch.setattr(DeliveryProcessor, "process", finish_batch)
+    scheduler.submit(events("a1 b1"))
+    scheduler._has_just_released = True
+    wake_ups = []
+    monkeypatch.setattr(WakeUp, "notify", wake_ups.append)
+
+    scheduler._work(busy_buffer)
+
+    assert labels(busy_buffer.collect()) == "a1 b1"
+    assert not wake_ups
 
 
 def test_a_release_is_not_deferred_once_the_queue_has_another_event(scheduler, claimed_on_insert):
