@@ -37,6 +37,7 @@ from pragmatic_ddd.application.events.formats import Formats
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.application.health import HealthReport
 from pragmatic_ddd.application.outbox.encoding import LARGEST_PAYLOAD_BYTES, HeaderSource
+from pragmatic_ddd.application.outbox.relay.service import RelayApplication
 from pragmatic_ddd.application.signals import ChildSignalReset
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Saga
@@ -81,7 +82,6 @@ from pragmatic_ddd_app.wiring.sessions import (
     SessionOrUnitOfWork,
     committed_messages,
 )
-from pragmatic_ddd_relay import RelayApplication
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.connections.event_loops import run_main, running_loop, uninterrupted
 from pragmatic_ddd_sqlalchemy.operations import (

@@ -17,6 +17,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 import pragmatic_ddd_sqlalchemy
 from pragmatic_ddd.application.arguments import check_non_blank
 from pragmatic_ddd.application.configuration.urls import without_credentials
+from pragmatic_ddd.application.log_lines import describe_error
+from pragmatic_ddd.application.outbox.relay.service import RelayService
 from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError, OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
@@ -61,8 +63,6 @@ from pragmatic_ddd_cli.terminal import (
     print_remark,
     set_up_logging,
 )
-from pragmatic_ddd_relay import RelayService
-from pragmatic_ddd_relay.application import describe_error
 from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import DDL, is_permission_error

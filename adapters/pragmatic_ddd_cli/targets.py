@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import ArgumentError
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from pragmatic_ddd.application.app_loading import import_application
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.configuration.urls import (
     ENCODE_AMPERSAND,
@@ -23,10 +24,10 @@ from pragmatic_ddd.application.configuration.urls import (
     options_after_password,
     without_text_options,
 )
+from pragmatic_ddd.application.log_lines import describe_error
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_remark
-from pragmatic_ddd_relay.application import describe_error, import_application
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
     inbox_table,

@@ -16,9 +16,8 @@ from rich.progress import MofNCompleteColumn, Progress
 from rich.table import Column, Table
 from rich.text import Text
 
+from pragmatic_ddd.application.log_lines import OneLineFormatter, one_line
 from pragmatic_ddd_app.display import escaped, without_passwords
-from pragmatic_ddd_relay.application import one_line
-from pragmatic_ddd_relay.command_line import OneLineFormatter
 
 SUCCESS = 0
 FAILURE = 1

@@ -1,5 +1,7 @@
 """The command line for running a relay and operating the outbox.
 
+For an ``Application``, ``pragmatic-ddd`` replaces it. It keeps working, but gets no new features.
+
 Usage::
 
     python -m pragmatic_ddd_relay run --app shop.relay:application
@@ -21,49 +23,21 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
-from types import TracebackType
 
 from pragmatic_ddd.application.configuration.urls import without_credentials
+from pragmatic_ddd.application.log_lines import OneLineFormatter, describe_error
+from pragmatic_ddd.application.outbox.relay.service import FAILURE, SUCCESS, RelayService
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IOutboxOperations
 from pragmatic_ddd_relay import commands
-from pragmatic_ddd_relay.application import describe_error, load_application
+from pragmatic_ddd_relay.application import load_application
 from pragmatic_ddd_relay.commands import CommandOutput
-from pragmatic_ddd_relay.service import FAILURE, SUCCESS, RelayService
 
 USAGE_ERROR = 2
 
 _LEVELS = ("debug", "info", "warning", "error")
-_INDENT = "    "
 
-_ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
 _Command = Callable[[IOutboxOperations, argparse.Namespace], CommandOutput]
-
-
-class OneLineFormatter(logging.Formatter):
-    """Writes each record on one line, and a traceback indented below it.
-
-    This keeps the text of a message or an error from being mistaken for another record.
-    """
-
-    default_time_format = "%Y-%m-%dT%H:%M:%S"
-    default_msec_format = "%s.%03dZ"
-
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        """Return the message with its line breaks escaped."""
-        return super().formatMessage(record).replace("\r", "\\r").replace("\n", "\\n")
-
-    def formatException(self, ei: _ExcInfo) -> str:  # noqa: N802
-        """Return the traceback, indented."""
-        return _indented(super().formatException(ei))
-
-    def formatStack(self, stack_info: str) -> str:  # noqa: N802
-        """Return the stack, indented."""
-        return _indented(super().formatStack(stack_info))
-
-
-def _indented(text: str) -> str:
-    return "\n".join(_INDENT + line for line in text.splitlines())
 
 
 def main(arguments: Sequence[str]) -> int:

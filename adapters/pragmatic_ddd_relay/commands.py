@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from pragmatic_ddd.application.log_lines import one_line
 from pragmatic_ddd.ports import IOutboxOperations, OutboxEntry, OutboxStatus
-from pragmatic_ddd_relay.application import one_line
 
 
 @attrs.frozen(kw_only=True)

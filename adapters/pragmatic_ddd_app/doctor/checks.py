@@ -21,6 +21,7 @@ from pragmatic_ddd.application.configuration.sources import keys_of
 from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, warning
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
+from pragmatic_ddd.application.log_lines import describe_error
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
@@ -47,7 +48,6 @@ from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.retention import InboxConfig
 from pragmatic_ddd_app.wiring.unknown_settings import KeyRecorder, unknown_settings
 from pragmatic_ddd_local import LocalEventManagerConfig
-from pragmatic_ddd_relay.application import describe_error
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations.doctor import delivery_checks, row_checks, timer_checks

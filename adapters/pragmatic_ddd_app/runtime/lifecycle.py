@@ -14,6 +14,7 @@ import attrs
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.health import ComponentHealth, HealthReport
 from pragmatic_ddd.application.outbox import OutboxRelay
+from pragmatic_ddd.application.outbox.relay.service import RelayApplication
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.signals import STOP_SIGNALS
 from pragmatic_ddd.errors import ConfigurationError
@@ -24,7 +25,6 @@ from pragmatic_ddd_app.runtime.process import Runtime
 from pragmatic_ddd_app.runtime.waiting import IEventWaiter, PollingEventWaiter
 from pragmatic_ddd_app.wiring.arguments import checked_roles
 from pragmatic_ddd_app.wiring.outbox import Wiring
-from pragmatic_ddd_relay import RelayApplication
 from pragmatic_ddd_sqlalchemy.connections.application_loop import application_loop_of
 from pragmatic_ddd_sqlalchemy.connections.event_loops import (
     close_connections,
