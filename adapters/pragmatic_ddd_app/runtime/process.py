@@ -216,6 +216,8 @@ class Runtime:
 
     def _start_parts(self, stack: contextlib.ExitStack) -> None:
         relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
+        if "write" not in self._roles:  # a relay would compete with the eager publisher
+            self._poll_sooner_after_events(relay)
         self.manager.start()
         stack.callback(self.manager.shutdown)
         if "relay" in self._roles:
@@ -236,6 +238,14 @@ class Runtime:
         if self.timers is not None:
             stack.callback(self.timers.shutdown)
             self.timers.start()
+
+    def _poll_sooner_after_events(self, relay: OutboxRelay) -> None:
+        """Shorten the polls through which a worker learns of other processes' events."""
+        if not self._wiring.store.notify:
+            relay.poll_sooner_after_events()
+        # Workers that run different subscribers store deliveries for each other.
+        if self.durable is not None and self._excluded:
+            self.durable.scheduler.poll_sooner_after_events()
 
     def _validate(self) -> None:
         wiring, roles = self._wiring, self._roles

@@ -27,7 +27,8 @@ class DurableConfig:
     Attributes:
         lease: How long after a crash another process takes over. It is renewed while a handler
             runs, so it does not limit the handler.
-        poll_interval: How often to look for deliveries and timers that another process has stored.
+        poll_interval: The maximum time between two polls for deliveries and timers that another
+            process has stored.
         retention: How long finished deliveries are kept, which is the deduplication window.
         shutdown_timeout: How long a shutdown waits for running handlers.
         receive: If false, the subscribers handle what is stored, and leave new events on the

@@ -19,6 +19,7 @@ from pragmatic_ddd.application.durable.supervision import WorkerReplaced
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Reminder
+from pragmatic_ddd.application.polling import PollInterval
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import OutboxStoreError, PragmaticError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -74,6 +75,7 @@ class DeliveryScheduler:
         # When each subscriber's next claim is or became due. It is zero while there is a backlog.
         self._claim_at = dict.fromkeys(self._buffers, 0.0)
         self._poll_at = 0.0
+        self._poll_interval = PollInterval(config.poll_interval)
         # A tick sends no statement. It notices the claims of ``submit`` in time to renew them.
         self._idle_tick = min(_IDLE_TICK_SECONDS, config.lease.total_seconds() / 4)
         self._claiming_on_insert = threading.Lock()
@@ -122,6 +124,10 @@ class DeliveryScheduler:
     def start(self) -> None:
         """Start the thread."""
         self._thread.start()
+
+    def poll_sooner_after_events(self) -> None:
+        """Poll more often for five seconds after a claim has found deliveries."""
+        self._poll_interval.is_adaptive = True
 
     def wake(self, subscribers: Collection[str]) -> None:
         """Claim for these subscribers without waiting for the next poll. Never blocks."""
@@ -348,8 +354,10 @@ class DeliveryScheduler:
         ]
         claims = self._store.claim(requests) if requests else ()
         now = time.monotonic()
+        if any(claim.queues for claim in claims):
+            self._poll_interval.record_work()
         if is_poll_due:  # all subscribers poll at the same time, so that one call serves them
-            self._poll_at = now + self._config.poll_interval.total_seconds()
+            self._poll_at = now + self._poll_interval.current().total_seconds()
         for request, claim in zip(requests, claims, strict=True):
             name = request.subscriber
             wait = math.inf if claim.next_in is None else claim.next_in.total_seconds()

@@ -60,8 +60,9 @@ class OutboxRelayConfig:
     """Timing, batching and retry settings, with keys such as ``outbox.poll-interval``.
 
     Attributes:
-        poll_interval: The maximum time between two relay rounds. Without an eager publisher this
-            determines the latency, so use about 1 s for a standalone relay.
+        poll_interval: The maximum time between two relay rounds. Without an eager publisher the
+            first event after a quiet period waits up to this long, so use about 1 s for a
+            standalone relay.
         grace: How long the eager publisher owns a row that was claimed on insert. Must exceed
             the event manager's ``longest_call`` by more than 2 s.
         batch_size: The maximum number of messages claimed in one round.

@@ -35,6 +35,7 @@ from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
 from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
+from pragmatic_ddd.application.polling import PollInterval
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.threads import (
     JoinableThread,
@@ -106,7 +107,7 @@ class OutboxRelay:
             monotonic=self.monotonic,
         )
         self._pace = RelayPace(
-            poll_interval=self.config.poll_interval,
+            poll_interval=PollInterval(self.config.poll_interval, monotonic=self.monotonic),
             store=self._limited_store,
             health=self.health,
             maintenance=self._maintenance,
@@ -218,6 +219,13 @@ class OutboxRelay:
             return ComponentHealth.not_ready("stopping" if self._stopping else "starting")
         return ComponentHealth.not_live("not running")
 
+    def poll_sooner_after_events(self) -> None:
+        """Poll more often than ``config.poll_interval`` for five seconds after each message.
+
+        Use this in a process without an eager publisher, whose rows the relay would otherwise take.
+        """
+        self._pace.poll_interval.is_adaptive = True
+
     def wake(self) -> None:
         """End the relay's current sleep. This only reduces latency; polling finds every message."""
         self._wake_up.notify()
@@ -318,7 +326,7 @@ class RelayPace:
         maintenance: Reports when the next maintenance job is due.
     """
 
-    poll_interval: dt.timedelta
+    poll_interval: PollInterval
     store: IOutboxStore
     health: BrokerHealth
     maintenance: OutboxMaintenance
@@ -330,16 +338,19 @@ class RelayPace:
             OutboxStoreError: The query for the next due message failed.
         """
         if done.claimed and not self.health.is_away:
+            self.poll_interval.record_work()
             # More may be due even if the batch was not full: a claim skips rows that it cannot
             # yet prove to be in order, and rows with an expired lease are claimed separately.
             return _ZERO
-        delay = self.poll_interval
         probe_in = self.health.probe_in
         if done.claimed or probe_in > _ZERO:
-            return max(min(delay, probe_in), _MIN_SLEEP)
+            return max(min(self.poll_interval.longest, probe_in), _MIN_SLEEP)
         # A probe that is due but has nothing to send waits like any other round.
-        delay = min(delay, self.maintenance.due_in())
-        next_due = self.store.next_due_in()
+        interval = self.poll_interval.current()
+        delay = min(interval, self.maintenance.due_in())
+        # A shortened interval is under a second, so asking for the next due time is not worthwhile.
+        is_shortened = interval < self.poll_interval.longest
+        next_due = None if is_shortened else self.store.next_due_in()
         if next_due is not None:
             delay = min(delay, next_due)
         return max(delay, _MIN_SLEEP)

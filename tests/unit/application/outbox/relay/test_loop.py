@@ -291,6 +291,22 @@ def test_it_sleeps_for_the_poll_interval_only_after_an_empty_round(
     assert pauses == [seconds(0), seconds(0), seconds(0), POLL]
 
 
+def test_on_request_it_polls_sooner_after_a_message_but_not_before(
+    store: WatchedStore,
+    publisher: ScriptedPublisher,
+    pauses_of: Callable[..., list[dt.timedelta]],
+) -> None:
+    def new_relay() -> OutboxRelay:
+        config = OutboxRelayConfig(poll_interval=POLL)
+        relay = OutboxRelay(store=store, publisher=publisher, config=config, monotonic=lambda: 1.0)
+        relay.poll_sooner_after_events()
+        return relay
+
+    assert pauses_of(new_relay(), rounds=2) == [POLL, POLL]
+    store.store([a_message()])
+    assert pauses_of(new_relay(), rounds=2) == [seconds(0), seconds(0.05)]
+
+
 def test_it_sleeps_until_the_next_message_is_due(
     relay: OutboxRelay,
     store: WatchedStore,
