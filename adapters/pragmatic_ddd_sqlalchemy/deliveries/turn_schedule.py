@@ -1,6 +1,7 @@
 """The rate limit table, which holds each subscriber's last booked turn.
 
-The row holds neither the limit nor the next turn, so a changed limit applies at once.
+The row holds neither the limit nor the next turn, so a changed limit applies at once. A limit with
+a burst has two further rows, under names that are derived from the subscriber's; see ``LastTurns``.
 """
 
 import datetime as dt
@@ -8,9 +9,11 @@ import time
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.durable.bursts import Burst, LastTurns
 from pragmatic_ddd.application.durable.rate_limiter import Booking, ClockReading, TurnRequest
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import time_text
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.rows import utc
 
@@ -38,10 +41,14 @@ INSERT INTO {table} (consumer_group, subscriber, last_turn_at)
 VALUES (:group, :subscriber, '2000-01-01 00:00:00.000000')
 """
 _INSERT_OR_LOCK = {
+    "postgresql": _INSERT
+    + "ON CONFLICT (consumer_group, subscriber) DO UPDATE SET subscriber = excluded.subscriber",
     "mysql": _INSERT + "ON DUPLICATE KEY UPDATE last_turn_at = last_turn_at",
     "sqlite": _INSERT + "ON CONFLICT DO NOTHING",
 }
 _READ = "SELECT last_turn_at, {now} FROM {table} WHERE {has_key} {for_update}"
+_READ_WITH_BURST = """SELECT subscriber, last_turn_at, {now} AS clock FROM {table}
+WHERE consumer_group = :group AND subscriber IN (:even, :even_with_burst, :steady) {for_update}"""
 _UPDATE = "UPDATE {table} SET last_turn_at = :last_turn_at WHERE {has_key}"
 
 
@@ -57,9 +64,23 @@ class SqlAlchemyTurnSchedule:
         self._insert_or_lock = TableSql(table, _INSERT_OR_LOCK)
         self._read = TableSql.portable(table, _READ, {"has_key": _HAS_KEY})
         self._update = TableSql.portable(table, _UPDATE, {"has_key": _HAS_KEY})
+        digest = hashed_key(subscriber)  # a name can be as long as the column
+        self._row_names = {
+            "even": subscriber,
+            "even_with_burst": f"burst/{digest}/even",
+            "steady": f"burst/{digest}/steady",
+        }
+        self._read_with_burst = TableSql.portable(table, _READ_WITH_BURST)
+        self._replace = BatchSql(table).insert(
+            "consumer_group subscriber last_turn_at", or_replace="last_turn_at"
+        )
 
     def book(self, request: TurnRequest) -> Booking:
         """See ``ITurnSchedule.book``."""
+        if (burst := request.burst) is not None:
+            return self._transactions.write(
+                lambda connection: self._book_with_burst(connection, request, burst)
+            )
         if self._transactions.has_writing_ctes:
             return self._transactions.single(
                 lambda connection: self._book_in_one_statement(connection, request)
@@ -104,4 +125,31 @@ class SqlAlchemyTurnSchedule:
             last_turn = first_turn + (request.turns - 1) * request.interval
             stored = time_text(connection, dt.datetime.fromtimestamp(last_turn, dt.UTC))
             self._update.on(connection).execute(connection, {**self._key, "last_turn_at": stored})
+        return Booking(first_turn, is_granted, clock)
+
+    def _book_with_burst(
+        self, connection: sa.Connection, request: TurnRequest, burst: Burst
+    ) -> Booking:
+        group = self._key["group"]
+        self._insert_or_lock.on(connection).execute(connection, self._key)
+        statement = self._read_with_burst.on(connection)
+        sent_at = time.monotonic()
+        rows = statement.execute(connection, {"group": group, **self._row_names}).all()
+        clock = ClockReading(utc(rows[0].clock).timestamp(), sent_at, time.monotonic())
+        times = {row.subscriber: utc(row.last_turn_at).timestamp() for row in rows}
+        last = LastTurns(**{field: times.get(name, 0.0) for field, name in self._row_names.items()})
+        earliest = clock.database_time + request.earliest
+        first_turn = burst.first_turn(last, earliest)
+        is_granted = first_turn <= clock.database_time + request.latest
+        if is_granted:
+            booked = burst.after_booking(last, earliest, request.turns)
+            changes = [
+                {
+                    "consumer_group": group,
+                    "subscriber": self._row_names[field],
+                    "last_turn_at": time_text(connection, dt.datetime.fromtimestamp(turn, dt.UTC)),
+                }
+                for field, turn in booked._asdict().items()
+            ]
+            self._replace.execute(connection, changes)
         return Booking(first_turn, is_granted, clock)

@@ -1,7 +1,8 @@
 """Turns a schedule on the database clock into permits on this process's clock.
 
 A call starts at its turn, or at most one margin later. Turns are ``(per + margin) / calls`` apart,
-so no period of length ``per`` has more than ``calls`` starts. All times are in seconds.
+so no period of length ``per`` has more than ``calls`` starts; see ``bursts`` for a limit with a
+burst. All times are in seconds.
 """
 
 import collections
@@ -13,6 +14,7 @@ from typing import NamedTuple, Protocol
 
 import attrs
 
+from pragmatic_ddd.application.durable.bursts import Burst
 from pragmatic_ddd.application.durable.rate_limits import Permit, RateLimit
 
 _MARGIN = 0.05  # of the period
@@ -32,12 +34,14 @@ class TurnRequest(NamedTuple):
         interval: The time between two turns.
         earliest: The minimum time from now until the first one. It may be negative.
         latest: The maximum. If no turn is free by then, nothing is booked.
+        burst: Set if turns that have passed can still be used.
     """
 
     turns: int
     interval: float
     earliest: float
     latest: float
+    burst: Burst | None = None
 
 
 class ClockReading(NamedTuple):
@@ -94,7 +98,11 @@ class RateLimiter:
     ) -> None:
         period = limit.per.total_seconds()
         self._margin = period * _MARGIN
-        self._interval = (period + self._margin) / limit.calls
+        burst_size = limit.burst or 1
+        self._interval = (period + self._margin) / (limit.calls - burst_size + 1)
+        self._burst = None
+        if burst_size > 1:
+            self._burst = Burst(burst_size, self._interval, (period + self._margin) / limit.calls)
         self._schedule = schedule
         self._monotonic = monotonic
         self._offset = _ClockOffset()
@@ -131,7 +139,9 @@ class RateLimiter:
     def _book(self, turns: int) -> Booking:
         # Booking ahead keeps a turn from expiring during the commit. One outlier is ignored.
         latency = sorted(self._latencies)[-2]
-        request = TurnRequest(turns, self._interval, latency - _CATCH_UP, latency + _HORIZON)
+        request = TurnRequest(
+            turns, self._interval, latency - _CATCH_UP, latency + _HORIZON, self._burst
+        )
         started_at = self._monotonic()
         booking = self._schedule.book(request)
         ended_at = self._monotonic()
@@ -140,8 +150,11 @@ class RateLimiter:
         self._latencies.append(ended_at - booking.clock.database_time - expiry_offset)
         self._is_booking_slow = ended_at - started_at > self._interval / 2
         if booking.is_granted:
+            earliest = booking.clock.database_time + request.earliest
             for index in range(turns):
                 turn = booking.first_turn + index * self._interval
+                if self._burst is not None:
+                    turn = max(turn, earliest)
                 starts_at = turn + self._offset.highest
                 expires_at = turn + expiry_offset + self._margin
                 self._permits.append(Permit(starts_at, expires_at, is_granted=True))

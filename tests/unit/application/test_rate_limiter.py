@@ -6,10 +6,12 @@ import random
 import attrs
 import pytest
 
+from pragmatic_ddd.application.durable.bursts import LastTurns
 from pragmatic_ddd.application.durable.rate_limiter import Booking, ClockReading, RateLimiter
 from pragmatic_ddd.application.durable.rate_limits import RateLimit
 
 SECONDS = 60
+DAY = 86_400
 
 
 @attrs.define
@@ -22,7 +24,7 @@ class Simulation:
     handler: float = 0.0
     now: float = 0.0
     clock_offset: float = 5000.0
-    last_turn: float = 0.0
+    last: LastTurns = attrs.Factory(lambda: LastTurns(0.0, 0.0, 0.0))
     booked: int = 0
     generator: random.Random = attrs.Factory(lambda: random.Random(1))
 
@@ -36,20 +38,27 @@ class Simulation:
         database_time = self.now + self.clock_offset
         self.spend(self.network)
         clock = ClockReading(database_time, sent_at, self.now)
-        first_turn = max(self.last_turn + request.interval, database_time + request.earliest)
+        earliest = database_time + request.earliest
+        if request.burst:
+            first_turn = request.burst.first_turn(self.last, earliest)
+            booked = request.burst.after_booking(self.last, earliest, request.turns)
+        else:
+            first_turn = max(self.last.even + request.interval, earliest)
+            booked = self.last._replace(even=first_turn + (request.turns - 1) * request.interval)
         is_granted = first_turn <= database_time + request.latest
         if is_granted:
-            self.last_turn = first_turn + (request.turns - 1) * request.interval
+            self.last = booked
             self.booked += request.turns
         self.spend(self.commit)
         return Booking(first_turn, is_granted, clock)
 
-    def limiter(self, calls):
-        return RateLimiter(RateLimit(calls, dt.timedelta(seconds=1)), self, lambda: self.now)
+    def limiter(self, calls, period=1, burst=None):
+        limit = RateLimit(calls, dt.timedelta(seconds=period), burst=burst)
+        return RateLimiter(limit, self, lambda: self.now)
 
-    def run(self, limiter):
+    def run(self, limiter, seconds=SECONDS):
         starts = []
-        end = self.now + SECONDS
+        end = self.now + seconds
         while self.now < end:
             permit = limiter.reserve()
             self.now = max(self.now, permit.starts_at)
@@ -57,6 +66,11 @@ class Simulation:
                 starts.append(self.now)
                 self.spend(self.handler)
         return starts
+
+
+def shortest_span(starts, calls):
+    """Return the shortest time in which more than this number of calls have started."""
+    return min(last - first for first, last in zip(starts, starts[calls:], strict=False))
 
 
 @pytest.mark.parametrize(
@@ -75,7 +89,7 @@ def test_a_backlog_runs_near_the_limit_and_never_above_it(calls, delays, share):
     simulation = Simulation(**delays)
     starts = simulation.run(simulation.limiter(calls))
     assert len(starts) >= share * calls * SECONDS
-    assert min(last - first for first, last in zip(starts, starts[calls:], strict=False)) >= 1
+    assert shortest_span(starts, calls) >= 1
 
 
 def test_a_slow_handler_leaves_the_other_turns_to_the_group():
@@ -90,3 +104,42 @@ def test_it_follows_a_jump_of_the_database_clock(jump):
     simulation.run(limiter)
     simulation.clock_offset += jump
     assert 9 * SECONDS <= len(simulation.run(limiter)) <= 10 * SECONDS
+
+
+def test_an_idle_subscriber_starts_a_burst_and_then_keeps_a_lower_steady_rate():
+    simulation = Simulation(clock_offset=10 * DAY)
+    limiter = simulation.limiter(1000, DAY, burst=50)
+    for _ in range(2):
+        began_at = simulation.now
+        starts = simulation.run(limiter, 2 * DAY)
+
+        assert starts[49] - began_at < 1
+        assert starts[50] - began_at == pytest.approx(95.4, abs=0.1)
+        assert starts[-1] - starts[-2] == pytest.approx(95.4, abs=0.1)
+        assert shortest_span(starts, 1000) >= DAY
+        simulation.now += DAY
+
+
+def test_a_short_pause_earns_a_part_of_the_burst():
+    simulation = Simulation(clock_offset=10 * DAY)
+    limiter = simulation.limiter(1000, DAY, burst=50)
+    last_start = simulation.run(limiter, 1000)[-1]
+    simulation.now = last_start + 10.5 * 95.4
+
+    assert len(simulation.run(limiter, 5)) == 10
+
+
+@pytest.mark.parametrize(
+    ("calls", "burst", "delays"),
+    [(10, 9, {}), (20, 10, {}), (100, 30, {"lock_wait": 0.02}), (500, 200, {"commit": 0.01})],
+)
+def test_processes_with_and_without_a_burst_stay_within_the_limit_together(calls, burst, delays):
+    simulation = Simulation(**delays)
+    generator = random.Random(2)
+    starts = []
+    for _ in range(200):
+        new_process = simulation.limiter(calls, burst=generator.choice([None, burst]))
+        starts += simulation.run(new_process, generator.uniform(0, 1.5))
+        simulation.now += generator.choice([0, 0, generator.uniform(0, 2)])
+
+    assert shortest_span(starts, calls) >= 1

@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.durable.rate_limiter import TurnRequest
+from pragmatic_ddd.application.durable.bursts import Burst
+from pragmatic_ddd.application.durable.rate_limiter import RateLimiter, TurnRequest
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_app import RateLimit, Router
 from pragmatic_ddd_sqlalchemy import rate_limit_ddl, rate_limit_table, validate_schema
@@ -24,6 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 
 TABLE = rate_limit_table(sa.MetaData())
 HOURLY = TurnRequest(turns=1, interval=3600.0, earliest=0.0, latest=0.5)
+WITH_BURST = HOURLY._replace(interval=5000.0, burst=Burst(5, 5000.0, even_interval=3600.0))
 
 
 @pytest.fixture
@@ -60,6 +62,42 @@ def test_a_rejection_books_nothing_and_a_changed_limit_applies_at_once(schedule_
     assert not schedule.book(HOURLY).is_granted
     assert schedule_of("shop", "pdf").book(HOURLY).is_granted
     assert schedule_of("billing", "mail").book(HOURLY).is_granted
+
+
+@on_every_database
+def test_concurrent_processes_share_one_burst(schedule_of):
+    with ThreadPoolExecutor(4) as pool:
+        bookings = pool.map(lambda _: schedule_of("shop", "m" * 200).book(WITH_BURST), range(12))
+
+    assert sum(booking.is_granted for booking in bookings) == 5
+    assert schedule_of("shop", "pdf").book(WITH_BURST).is_granted
+
+
+@on_every_database
+def test_a_process_without_a_burst_waits_for_the_turns_that_a_burst_has_used(schedule_of):
+    schedule = schedule_of("shop", "mail")
+    for _ in range(3):
+        assert schedule.book(WITH_BURST).is_granted
+
+    rejected = schedule.book(HOURLY)
+
+    assert rejected.first_turn - rejected.clock.database_time == pytest.approx(3 * 3600, abs=60)
+    assert schedule.book(WITH_BURST).is_granted
+
+
+@on_every_database
+def test_a_booking_without_a_burst_voids_the_saved_turns(schedule_of):
+    schedule = schedule_of("shop", "mail")
+    assert schedule.book(WITH_BURST).is_granted
+    assert schedule.book(HOURLY._replace(interval=0.1)).is_granted
+
+    assert not schedule.book(WITH_BURST).is_granted
+
+
+def test_the_largest_burst_can_be_booked(schedule_of):
+    limit = RateLimit(1_000_000, per=dt.timedelta(days=366), burst=999_999)
+
+    assert RateLimiter(limit, schedule_of("shop", "mail")).reserve().is_granted
 
 
 @on_postgresql
@@ -105,6 +143,20 @@ def test_only_a_consumer_with_a_rate_limit_needs_the_table(new_engine, tmp_path)
 def test_an_invalid_limit_is_rejected(calls, per, error, message):
     with pytest.raises(error, match=message):
         RateLimit(calls, per=per)
+
+
+@pytest.mark.parametrize(
+    ("burst", "error", "message"),
+    [
+        (0, ValueError, r"at least 1 and below calls \(10\), got 0: change it, or omit it"),
+        (10, ValueError, "below calls"),
+        (2.0, TypeError, "expected an int"),
+        (True, TypeError, "expected an int"),
+    ],
+)
+def test_an_invalid_burst_is_rejected(burst, error, message):
+    with pytest.raises(error, match=message):
+        RateLimit(10, per=HOUR, burst=burst)
 
 
 def test_a_router_adds_the_table_after_its_application_was_created(new_engine):
