@@ -2,14 +2,16 @@
 
 import datetime as dt
 import uuid
+from collections.abc import Mapping
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.event_origin import origin_of
-from pragmatic_ddd.application.message_context import current_events
+from pragmatic_ddd.application.message_context import current_events, with_headers
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
 from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers, no_subscriber_error
+from pragmatic_ddd_app.wiring.arguments import checked_headers
 from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
@@ -22,6 +24,7 @@ def enqueue(
     *,
     after: dt.timedelta | None = None,
     at: dt.datetime | None = None,
+    headers: Mapping[str, str] | None = None,
 ) -> None:
     """Add a job to the session's transaction. It runs if and only if the session commits.
 
@@ -33,16 +36,20 @@ def enqueue(
         job: The job.
         after: The delay from the commit.
         at: The time to run it, with a time zone.
+        headers: Headers for this job, such as the one that a subscriber names in ``fair_by``. They
+            take precedence over inherited headers and ``Application(headers=...)``.
 
     Raises:
         EventSerializationError: A value cannot be serialized.
         SubscriptionError: The application declares no durable subscriber for the job.
         TypeError: An argument has the wrong type, or both ``after`` and ``at`` are given.
         UnitOfWorkError: The session has no outbox.
-        ValueError: ``at`` has no time zone, or the job is due in more than 100 years.
+        ValueError: ``at`` has no time zone, the job is due in more than 100 years, or a header is
+            invalid.
     """
     sync_session = sync_session_of(session)
     _check_job(job)
+    job = with_headers(job, checked_headers(headers))
     outbox = outbox_of(sync_session)
     if outbox.timers is None:
         raise SubscriptionError(

@@ -1,5 +1,6 @@
 """Events of mapped objects that have no base class and no version."""
 
+from collections.abc import Mapping
 from typing import Any
 
 import attrs
@@ -8,14 +9,22 @@ from sqlalchemy.orm import InstanceState, Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
 from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.message_context import with_headers
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Job
 from pragmatic_ddd.domain.entity import id_of, is_identified_by, message_key
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
+from pragmatic_ddd_app.wiring.arguments import checked_headers
 from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
 
 
-def record_event(session: SessionOrUnitOfWork, instance: object, event: DomainEvent) -> None:
+def record_event(
+    session: SessionOrUnitOfWork,
+    instance: object,
+    event: DomainEvent,
+    *,
+    headers: Mapping[str, str] | None = None,
+) -> None:
     """Raise an event about any mapped object. It is stored if and only if the session commits.
 
     The object's events keep their commit order if each transaction updates or deletes its row or
@@ -29,6 +38,8 @@ def record_event(session: SessionOrUnitOfWork, instance: object, event: DomainEv
             event, as with ``collect_event``.
         event: Its ``aggregate_id`` must be the object's ``id``. If the class has no such attribute,
             pass the primary key, or one part of a composite key.
+        headers: Headers for this event, such as the one that a subscriber names in ``fair_by``.
+            They take precedence over inherited headers and ``Application(headers=...)``.
 
     Raises:
         EventSerializationError: The event is not in ``events``, or cannot be serialized.
@@ -36,6 +47,7 @@ def record_event(session: SessionOrUnitOfWork, instance: object, event: DomainEv
         TypeError: An argument has the wrong type, or the aggregate's name is invalid.
         UnitOfWorkError: The session has no outbox, the object's key is not set yet, or the object
             is saved in another transaction.
+        ValueError: A header is invalid.
     """
     sync_session = sync_session_of(session)
     state = sa.inspect(instance, raiseerr=False)
@@ -45,6 +57,7 @@ def record_event(session: SessionOrUnitOfWork, instance: object, event: DomainEv
     check_type("event", event, DomainEvent)
     if isinstance(event, Job):
         raise TypeError(f"{event.event_type} is a job: pass it to enqueue instead of record_event")
+    event = with_headers(event, checked_headers(headers))
     outbox = outbox_of(sync_session)
     _check_same_transaction(sync_session, state, outbox.store.table)
     _restore_expired_key(instance, state)

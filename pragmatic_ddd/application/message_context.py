@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import Self
+from typing import Self, TypeVar
 
 import attrs
 
@@ -18,9 +18,12 @@ from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID, is
 
 __all__ = ["MessageContext", "inherited_headers"]
 
+EventT = TypeVar("EventT", bound=DomainEvent)
+
 _logger = logging.getLogger(__name__)
 
 _INHERITED_KEY = "inherited headers"  # the space prevents a collision with a field name
+_GIVEN_KEY = "given headers"
 
 current_delivery: ContextVar[tuple[str, int]] = ContextVar("delivery", default=("", 1))
 """The topic and the attempt number. Whoever delivers a message sets it."""
@@ -101,6 +104,21 @@ def inherited_headers() -> dict[str, str]:
 def headers_inherited_by(event: DomainEvent) -> dict[str, str]:
     """Return the headers that ``caused_by`` has given an event, or else the current ones."""
     return event.__dict__.get(_INHERITED_KEY) or inherited_headers()
+
+
+def with_headers(event: EventT, headers: Mapping[str, str]) -> EventT:
+    """Return an event that is stored with these headers. The given one is not changed."""
+    if not headers:
+        return event
+    copied = object.__new__(type(event))
+    copied.__dict__.update(event.__dict__)
+    copied.__dict__[_GIVEN_KEY] = headers
+    return copied
+
+
+def headers_given_to(event: DomainEvent) -> dict[str, str]:
+    """Return the headers that ``with_headers`` has given an event."""
+    return dict(event.__dict__.get(_GIVEN_KEY, ()))
 
 
 @contextlib.contextmanager

@@ -118,6 +118,29 @@ def checked_propagate(names: object) -> tuple[str, ...]:
     return found
 
 
+def checked_headers(headers: object) -> dict[str, str]:
+    """Return a copy of the headers for one event. No error shows a value, which may be a secret."""
+    if headers is None:
+        return {}
+    if not isinstance(headers, Mapping):
+        raise TypeError(
+            f'headers must be a mapping, such as {{"tenant": "acme"}}, got {type(headers).__name__}'
+        )
+    printable = f"printable text of at most {message_headers.MAX_HEADER_LENGTH} characters"
+    for name, value in headers.items():
+        if not name or not message_headers.is_valid_header(name):
+            raise ValueError(f"headers: a name must be {printable}, got {safe_repr(name)}")
+        if name in OWN_HEADERS:
+            raise ValueError(f"headers: remove {name!r}, which the library sets")
+        if not isinstance(value, str):
+            raise TypeError(
+                f"headers[{name!r}] must be a string, got {type(value).__name__}: pass str(...)"
+            )
+        if not message_headers.is_valid_header(value):
+            raise ValueError(f"headers[{name!r}] must be {printable}")
+    return dict(headers)
+
+
 def settings_source(
     given: Mapping[str, object] | IConfigurationSource | None,
 ) -> IConfigurationSource:

@@ -11,7 +11,7 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.event_origin import with_origin
-from pragmatic_ddd.application.message_context import headers_inherited_by
+from pragmatic_ddd.application.message_context import headers_given_to, headers_inherited_by
 from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.entity import message_key
@@ -157,7 +157,7 @@ class EventEncoding:
         return "make the event smaller or increase largest_payload_bytes"
 
     def _headers_of(self, event: DomainEvent) -> dict[str, str]:
-        headers = headers_inherited_by(event) | dict(self.headers())
+        headers = headers_inherited_by(event) | dict(self.headers()) | headers_given_to(event)
         if event.operation_code is not None:
             headers[OPERATION_CODE] = event.operation_code
         for name, value in headers.items():

@@ -12,11 +12,13 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_app import Job, Retry, Router, cancel_job, enqueue, record_event
+from pragmatic_ddd_app import Job, MessageContext, Retry, Router, cancel_job, enqueue, record_event
 from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_pytest import OutboxTester
+from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
+    MILLISECOND,
     PATIENCE,
     TABLES,
     Note,
@@ -230,3 +232,46 @@ def test_a_job_whose_transaction_ends_on_purpose_is_not_reported(app, caplog, en
 def test_record_event_refers_a_job_to_enqueue(app):
     with app.session() as session, pytest.raises(TypeError, match="pass it to enqueue"):
         record_event(session, Note(id=1), Write(label="a1"))
+
+
+def test_headers_reach_the_handler_and_take_precedence_over_all_others(new_engine):
+    router = Router()
+    received = {}
+
+    @router.subscriber("writer")
+    def write(job: Write, context: MessageContext, session: orm.Session) -> None:
+        received[job.label] = context.headers["tenant"], context.headers.get("kind")
+        if job.label == "given":
+            enqueue(session, attrs.evolve(job, label="inherited"))
+            enqueue(session, attrs.evolve(job, label="repeated"), headers={"kind": "repeat"})
+
+    app = an_app(
+        new_engine(), routers=[router], headers=lambda: {"tenant": "default"}, propagate=["kind"]
+    )
+    with app:
+        commit(app, Write(label="given"), headers={"tenant": "acme", "kind": "import"})
+        commit(app, Write(label="scheduled"), after=MILLISECOND, headers={"tenant": "bakery"})
+        eventually(lambda: len(received) == 4)
+
+    assert received == {
+        "given": ("acme", "import"),
+        "inherited": ("default", "import"),
+        "repeated": ("default", "repeat"),
+        "scheduled": ("bakery", None),
+    }
+
+
+@pytest.mark.parametrize(
+    ("headers", "error", "message"),
+    [
+        ("tenant", TypeError, "headers must be a mapping, such as"),
+        ({"": "acme"}, ValueError, "a name must be printable text"),
+        ({7: "acme"}, ValueError, "a name must be printable text"),
+        ({"tenant": 7}, TypeError, r"must be a string, got int: pass str\(...\)"),
+        ({"tenant": "two\nlines"}, ValueError, "must be printable text of at most 4096"),
+        ({"previousplace": "1.0"}, ValueError, "remove 'previousplace'"),
+    ],
+)
+def test_invalid_headers_are_rejected_by_enqueue(app, headers, error, message):
+    with app.session() as session, pytest.raises(error, match=message):
+        enqueue(session, Write(label=""), headers=headers)

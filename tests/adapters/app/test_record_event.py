@@ -1,6 +1,7 @@
 """Events of mapped objects without a base class."""
 
 import asyncio
+import json
 
 import pytest
 import sqlalchemy as sa
@@ -148,3 +149,24 @@ def test_async_sessions_and_handlers_record_for_an_expired_object(database):
     asyncio.run(main())
 
     assert [event.label for event in echoes] == ["expired"]
+
+
+@pytest.mark.parametrize("mapped_class", [Person, Ticket])
+def test_headers_are_stored_with_one_event(session, database, mapped_class):
+    session.add(instance := mapped_class(id=7))
+    headers = {"tenant": "acme"}
+    record_event(session, instance, step(7), headers=headers)
+    headers["tenant"] = "changed before the commit"
+    record_event(session, instance, step(7))
+    session.commit()
+
+    stored = rows(database, "SELECT headers FROM outbox_message ORDER BY id")
+    assert [json.loads(text or "{}").get("tenant") for (text,) in stored] == ["acme", None]
+
+
+def test_an_invalid_header_is_rejected_before_an_aggregate_collects_the_event(session):
+    session.add(ticket := Ticket(id=7))
+
+    with pytest.raises(TypeError, match=r"headers\['tenant'\] must be a string"):
+        record_event(session, ticket, step(7), headers={"tenant": 7})
+    assert not ticket.triggered_events
