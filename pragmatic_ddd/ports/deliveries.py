@@ -165,6 +165,7 @@ class ClaimRequest:
         concurrency: The number of queues that it handles at once.
         held: Its current claims. If one has expired, it is extended instead of taken over.
         latest_only: The event names for which a later event supersedes a waiting or dead one.
+        fair_by: The header whose values take turns. Without it, the oldest queues come first.
     """
 
     subscriber: str
@@ -173,6 +174,7 @@ class ClaimRequest:
     concurrency: int = 1
     held: Sequence[ClaimedQueue] = ()
     latest_only: Collection[str] = ()
+    fair_by: str | None = None
 
 
 @attrs.frozen(kw_only=True)

@@ -102,6 +102,7 @@ class DurableSubscriber:
         concurrency: The maximum number of workers.
         workers: Runs them.
         limiter: Enforces its rate limit, if it has one.
+        fair_by: The header whose values take turns, if any.
     """
 
     name: str
@@ -109,6 +110,7 @@ class DurableSubscriber:
     concurrency: int = 1
     workers: IWorkers = attrs.Factory(ThreadWorkers)
     limiter: IRateLimiter | None = None
+    fair_by: str | None = None
 
     def request(self, limit: int, held: Sequence[ClaimedQueue] = ()) -> ClaimRequest:
         """Return a request for up to ``limit`` deliveries."""
@@ -119,4 +121,5 @@ class DurableSubscriber:
             concurrency=self.concurrency,
             held=held,
             latest_only={name for name, handler in self.handlers.items() if handler.latest_only},
+            fair_by=self.fair_by,
         )
