@@ -32,6 +32,7 @@ import attrs
 from pragmatic_ddd.application.durable.calls import Callback, HandlerCall
 from pragmatic_ddd.application.durable.config import Retry, RetryLater
 from pragmatic_ddd.application.durable.handler_outages import HandlerOutages
+from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import CallSupervisor, WorkerReplaced
 from pragmatic_ddd.application.durable.throttle import Throttle
@@ -110,6 +111,7 @@ class DeliveryProcessor:
         delay: Returns a policy's delay after a number of failures. By default, it has jitter.
         outages: The handlers that cannot reach the database.
         supervisor: Runs and ends the calls.
+        tracebacks: The tracebacks that need not be logged again.
     """
 
     store: IDeliveryStore
@@ -119,6 +121,7 @@ class DeliveryProcessor:
     delay: Callable[[Retry | Backoff, int], dt.timedelta] = _delay_with_jitter
     outages: HandlerOutages = attrs.field(factory=HandlerOutages, init=False)
     supervisor: CallSupervisor = attrs.field(factory=CallSupervisor, init=False)
+    tracebacks: LoggedTracebacks = attrs.field(factory=LoggedTracebacks, init=False)
     _throttles: dict[str, Throttle] = attrs.field(factory=dict, init=False)
     _isolation: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
@@ -495,16 +498,23 @@ class _Attempt:
             used = f"attempt {delivery.attempts + 1} of {self.handler.retry.attempts}"
             used = used if result.counted else "no attempt used"
             outcome = f"will retry in {result.retry_in.total_seconds():.1f} s ({used})"
+        earlier_event = None
+        if is_first and not is_dead:
+            earlier_event = self.processor.tracebacks.earlier_event(
+                name, error, result.traceback or "", message.message_id
+            )
+        has_traceback = is_dead or (is_first and earlier_event is None)
         _logger.log(
             logging.ERROR if is_dead else logging.WARNING,
-            "event %s (%s of %r): subscriber %r failed and %s: %s",
+            "event %s (%s of %r): subscriber %r failed and %s: %s%s",
             message.message_id,
             message.event_type,
             message.aggregate_id,
             name,
             outcome,
             result.error,
-            exc_info=error if is_dead or is_first else None,
+            f" (same traceback as event {earlier_event})" if earlier_event else "",
+            exc_info=error if has_traceback else None,
         )
 
 

@@ -309,3 +309,30 @@ def test_a_probe_is_due_within_a_minute_even_if_the_retry_delay_is_longer(app, d
 
     ((probe_at,),) = rows(database, "SELECT probe_at FROM durable_subscription")
     assert utc(probe_at) <= dt.datetime.now(dt.UTC) + dt.timedelta(minutes=1)
+
+
+def test_a_repeated_traceback_is_logged_briefly_unless_the_event_is_dead_lettered(
+    app, database, caplog
+):
+    @app.subscriber("ship", retry=Retry(first_delay=HOUR, max_delay=HOUR))
+    def ship(event: Step):
+        if event.label == "c1":
+            raise ValueError("from another line")
+        raise ValueError(f"cannot ship {event.label}")
+
+    @app.subscriber("audit", retry=ONCE)
+    def audit(event: Step):
+        raise ValueError("cannot audit")
+
+    with app:
+        publish(app, "a1 b1 c1")
+        eventually(lambda: sorted(states(database)) == [("FAILED", 1)] * 3 + [("RETRYING", 1)] * 3)
+
+    retried = [record for record in caplog.records if "will retry" in record.message]
+    dead = [record for record in caplog.records if "dead-lettered" in record.message]
+    (brief,) = (record for record in retried if not record.exc_info)
+    (full,) = (record for record in retried if record.exc_info and "cannot ship" in record.message)
+    assert brief.message.endswith(f"(same traceback as event {full.args[0]})")
+    assert [bool(record.exc_info) for record in dead] == [True] * 3
+    stored = rows(database, "SELECT traceback FROM durable_delivery WHERE subscriber = 'ship'")
+    assert ["in ship" in traceback for (traceback,) in stored] == [True] * 3
