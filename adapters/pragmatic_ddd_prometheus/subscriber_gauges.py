@@ -38,7 +38,7 @@ class SubscriberGauges:
         self, group: str, backlogs: Sequence[SubscriberBacklog], combined: CollectorRegistry | None
     ) -> None:
         """Replace a group's series. In multiprocess mode, ``combined`` reads all processes."""
-        names = {one.name for one in backlogs}
+        names = {backlog.name for backlog in backlogs}
         with self._lock:
             if combined is not None and group not in self._reported:
                 self._reported[group] = _subscribers_in(combined, group)
@@ -49,17 +49,17 @@ class SubscriberGauges:
                     else:  # prometheus-client cannot remove a series from its files
                         gauge.labels(*labels).set(0)
             self._reported[group] = names
-            for one in backlogs:
+            for backlog in backlogs:
                 values = (
-                    one.pending - one.retrying,
-                    one.retrying,
-                    one.failed,
-                    one.oldest_pending_age.total_seconds(),
-                    one.paused,
-                    one.consecutive_failures,
+                    backlog.pending - backlog.retrying,
+                    backlog.retrying,
+                    backlog.failed,
+                    backlog.oldest_pending_age.total_seconds(),
+                    backlog.paused,
+                    backlog.consecutive_failures,
                 )
                 for (gauge, labels), value in zip(
-                    self._series(group, one.name), values, strict=True
+                    self._series(group, backlog.name), values, strict=True
                 ):
                     gauge.labels(*labels).set(value)
 
