@@ -57,7 +57,7 @@ class EventPlaces:
     def __attrs_post_init__(self) -> None:
         self._sql = EventPlacesSql(self.table)
 
-    def told(
+    def with_previous_positions(
         self, connection: sa.Connection, messages: Sequence[OutboxMessage]
     ) -> list[OutboxMessage]:
         """Advance the stored positions and return the messages with previous-position headers.
@@ -82,6 +82,8 @@ class EventPlaces:
                 for change, headers in self._advance(connection, rows):
                     updated |= _chained(changes[change], headers)
         return [updated.get(message.message_id, message) for message in messages]
+
+    told = with_previous_positions  # its released name
 
     def _advance(
         self, connection: sa.Connection, rows: Sequence[dict[str, Any]]

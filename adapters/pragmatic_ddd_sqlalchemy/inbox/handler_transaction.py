@@ -1,6 +1,7 @@
-"""The transaction in which an inbox marks an event as handled and runs its handler.
+"""The transaction in which an event is marked as handled and its handler runs.
 
-The inbox begins and ends it::
+Every durable handler runs in it, even without an inbox: its mark is the completion of its delivery.
+An inbox begins and ends it like this::
 
     begin ──▶ mark ──▶ duplicate or gap ──▶ roll back; on PostgreSQL, commit a duplicate
                │  └──▶ conflict ──▶ retry in a new transaction

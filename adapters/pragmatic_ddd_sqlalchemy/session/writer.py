@@ -283,7 +283,7 @@ class OutboxWriter:
             connection = self._connect(session, stack, states)
         stack.is_inserting = True
         if self.places is not None:
-            messages = self.places.told(connection, messages)
+            messages = self.places.with_previous_positions(connection, messages)
         if self.eager is not None and not stack.is_joined:
             stack.reservation = _reserve(self.eager, len(messages))
         with self._releasing_reservation_on_error(stack):
