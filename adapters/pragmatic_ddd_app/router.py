@@ -82,7 +82,8 @@ class DeclaresSubscribers(ABC):
             on_gap: What a watermark inbox does when earlier events are missing; by default, wait.
             condition: Returns whether to handle an event. It may be an ``async def``.
             depends_on: The names of subscribers that must have handled the event first.
-            delivery: Whether the handler is called immediately or after the configured delay.
+            delivery: Whether the handler is called immediately or after the configured delay. With
+                ``durable=True``, ``delay`` replaces it.
             allow_commit: Lets the handler pass its session to code that commits. ``commit()`` and
                 ``rollback()`` then act on a savepoint, and nothing is stored until the handler
                 returns. It needs ``Application(durable=True)`` or an inbox.

@@ -318,6 +318,9 @@ def _are_valid(lines: Sequence[str]) -> bool:
 class KafkaConfig(KafkaSecurity):
     """The settings of ``KafkaEventManager``. Their keys are ``kafka.bootstrap-servers`` and so on.
 
+    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
+    subscriber's own ``retry=`` and ``delay=`` replace them.
+
     Attributes:
         bootstrap_servers: The ``host:port`` of one or more brokers, separated by commas.
         client_id: The application's name in the brokers' logs, metrics and quotas.

@@ -52,6 +52,9 @@ _OUTAGE_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(
 class LocalEventManagerConfig:
     """Settings for a ``ThreadPoolEventManager``.
 
+    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
+    subscriber's own ``retry=`` and ``delay=`` replace them.
+
     Attributes:
         workers: The number of threads that call subscribers (``event.local.workers``).
         queue_size: The number of calls that can wait for a worker. When the queue is full, the

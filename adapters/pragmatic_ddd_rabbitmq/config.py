@@ -93,6 +93,9 @@ def _url(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
 class RabbitMqConfig:
     """The settings of ``RabbitMqEventManager``. Their keys are ``rabbitmq.url`` and so on.
 
+    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
+    subscriber's own ``retry=`` and ``delay=`` replace them.
+
     Attributes:
         url: ``amqp://user:password@host:port/virtual-host``, or ``amqps`` for TLS. Separate the
             nodes of a cluster with commas. Omitted from ``repr`` and errors.

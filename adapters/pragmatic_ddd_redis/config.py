@@ -59,6 +59,9 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
 class RedisConfig:
     """The settings of ``RedisStreamsEventManager``. Their keys are ``redis.url`` and so on.
 
+    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
+    subscriber's own ``retry=`` and ``delay=`` replace them.
+
     Attributes:
         url: ``redis://host:port/database``, ``rediss://…`` for TLS, or ``unix:///path``. It may
             include credentials, and is omitted from ``repr`` and errors.

@@ -61,6 +61,9 @@ def _zero(_: object, attribute: "attrs.Attribute[int]", value: int) -> None:
 class RocketMqConfig:
     """The settings of ``RocketMqEventManager``. Their keys are ``rocketmq.name-server`` and so on.
 
+    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
+    subscriber's own ``retry=`` and ``delay=`` replace them.
+
     Attributes:
         name_server: The ``host:port`` of each name server, separated by semicolons. The native
             client resolves names once, so restart the process if their addresses change.

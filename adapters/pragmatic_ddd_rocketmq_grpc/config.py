@@ -59,6 +59,9 @@ def _topic(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
 class RocketMqGrpcConfig:
     """The settings of ``RocketMqGrpcEventManager``: ``rocketmq-grpc.endpoints`` and so on.
 
+    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
+    subscriber's own ``retry=`` and ``delay=`` replace them.
+
     Attributes:
         endpoints: The proxy's ``host:port``, or several IPv4 addresses separated by semicolons.
         namespace: The RocketMQ namespace of topics and groups, if any.

@@ -119,6 +119,9 @@ def once_by_state(
 ) -> StateSubscriber[EventT, AggregateT]:
     """Return a subscriber that applies each event to an aggregate once.
 
+    ``Application(durable=True)`` replaces it, because durable subscribers drop duplicates
+    themselves. It keeps working, but gets no new features.
+
     Args:
         units_of_work: A factory that returns a new unit of work.
         aggregate_type: The class of the aggregate, which must be versioned.
