@@ -98,7 +98,7 @@ bench: $(READY) $(GRPC_READY) services ## Run the benchmarks; QUICK=1, STRICT=1,
 
 bench-peers: $(PEERS_READY) ## Compare the relay and durable subscribers with other libraries; QUICK=1, PARTS="outbox durable whole_path"
 	$(PYTHON) tests/services start postgresql $(if $(filter durable,$(or $(PARTS),durable)),kafka) \
-		$(if $(filter whole_path,$(or $(PARTS),whole_path)),$(filter mariadb rocketmq,$(or $(VARIANTS),mariadb rocketmq)))
+		$(if $(filter whole_path,$(or $(PARTS),whole_path)),$(foreach server,mariadb rocketmq,$(findstring $(server),$(or $(VARIANTS),$(server)))))
 	PYTHONPATH=adapters build/peers/bin/python -m tests.benchmarks.peers $(if $(QUICK),--quick) $(PARTS) \
 		$(if $(VARIANTS),--variants $(VARIANTS)) $(if $(CONTENDERS),--contenders $(CONTENDERS)) $(if $(ROUNDS),--rounds $(ROUNDS))
 
