@@ -59,7 +59,7 @@ RunCase = Callable[[Case, Path], dict[str, Any]]
 
 
 def fault_cases(*, quick: bool) -> list[Case]:
-    """Return every combination or, if ``quick``, two for each scenario."""
+    """Return every combination or, if ``quick``, two or three for each scenario."""
     cases: list[Case] = []
     for number, scenario in enumerate(SCENARIOS):
         # Without a broker, the suspended process would also be the relay; see ``stale_owner``.
@@ -69,8 +69,12 @@ def fault_cases(*, quick: bool) -> list[Case]:
                 (DATABASES[(number + turn) % 3], STYLES[(number + turn) % 2], brokers[-turn])
                 for turn in (0, 1)
             ]
-            if scenario == "mixed_releases":  # their statements differ most on PostgreSQL
-                chosen = [("postgresql", "sync", LOCAL), ("postgresql", "async", "redis")]
+            if scenario == "mixed_releases":  # their statements differ on the database servers
+                chosen = [
+                    ("postgresql", "sync", LOCAL),
+                    ("postgresql", "async", "redis"),
+                    ("mariadb", "sync", LOCAL),
+                ]
         else:
             chosen = list(itertools.product(DATABASES, STYLES, brokers))
         cases += [Case(scenario, *one) for one in chosen]

@@ -195,10 +195,7 @@ class Worker:
             fire("before_ack")
 
         _wrap(Appender, "append", after=lambda *_: fire("before_store_commit"))
-        if hasattr(store, "store_and_claim"):
-            _wrap(store, "store_and_claim", after=after_store)
-        else:  # release 0.3.0
-            _wrap(store, "store", after=lambda *_: fire("after_store_commit"))
+        _wrap(store, "store_and_claim", after=after_store)
         if self.trap is not None and self.trap.point == "before_store_commit":
             # Only a transaction has this point: the server commits a single statement by itself.
             store._store_in_one_statement = lambda *_: None
