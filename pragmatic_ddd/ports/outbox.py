@@ -133,7 +133,8 @@ class IOutboxStore(IOutboxOperations, Protocol):
 
     The relay and the eager publisher pass a timeout and a byte limit in ``current_store_call``.
     They also use the members of ``ISingleConnectionStore``, ``INotifyingStore``,
-    ``IListeningStore``, ``IModalStore`` and ``IGuardedStore`` if a store has them.
+    ``IListeningStore``, ``IModalStore``, ``IGuardedStore`` and ``ILoneClaimStore`` if a store has
+    them.
 
     Implementations must be thread-safe and pass ``OutboxStoreContract``.
     """
@@ -338,6 +339,16 @@ class IGuardedStore(Protocol):
     @abstractmethod
     def check_may_send(self) -> None:
         """Raise ``ConfigurationError`` to keep the eager publisher from sending."""
+
+
+class ILoneClaimStore(Protocol):
+    """A store that can claim a single row faster if the caller already has its message."""
+
+    @abstractmethod
+    def claim_lone(
+        self, stored: StoredMessage, *, lease: dt.timedelta
+    ) -> list[ClaimedMessage] | None:
+        """Like ``IOutboxStore.claim``, or return ``None`` if the caller must use that instead."""
 
 
 @attrs.define(kw_only=True, eq=False)

@@ -138,11 +138,13 @@ class StoredMessage:
         id: The row id.
         message: The stored message.
         claim: The claim made on insert, or ``None`` if the row is unclaimed and due immediately.
+        stored_at: See ``ClaimedMessage``.
     """
 
     id: int
     message: OutboxMessage
     claim: ClaimedMessage | None
+    stored_at: float | None = attrs.field(default=None, eq=False, repr=False)
 
 
 @attrs.frozen(kw_only=True)

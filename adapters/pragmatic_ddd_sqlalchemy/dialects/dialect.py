@@ -243,6 +243,9 @@ class IOutboxDialect(Protocol):
         find_due: Returns the id of a due row, even a locked or blocked one, or NULL. It locks no
             row, but fails where ``lock_due`` would, as on a read-only server. ``None`` if it would
             be no cheaper than a claim.
+        claim_one: Claims a row by ``id`` and ``message_id`` if it is unclaimed, has never failed,
+            is not locked, and is the oldest unsent row of its aggregate. It needs no transaction.
+            ``None`` if most rows are claimed on insert.
         has_concurrent_writers: Whether two transactions can write concurrently.
         min_server_version: The minimum server version, for error messages.
     """
@@ -266,6 +269,10 @@ class IOutboxDialect(Protocol):
     @property
     @abstractmethod
     def find_due(self) -> Sql | None: ...
+
+    @property
+    @abstractmethod
+    def claim_one(self) -> Sql | None: ...
 
     @property
     @abstractmethod

@@ -4,9 +4,10 @@ Times use ``UTC_TIMESTAMP(6)``, because NOW and SYSDATE depend on the session's 
 batch statement reads its JSON first and joins the outbox through a forced index. Any other plan,
 such as a scan of a small table, would lock or wait for unrelated rows.
 
-An UPDATE here can neither verify order nor return rows, so a claim takes three statements. A
-locking SELECT reads whole rows, a plain SELECT finds the oldest unsent row outside that set (with a
-new snapshot, at READ COMMITTED), and an UPDATE by primary key claims them.
+An UPDATE here can neither verify the order of a batch nor return rows, so a claim takes three
+statements. A locking SELECT reads whole rows, a plain SELECT finds the oldest unsent row outside
+that set (with a new snapshot, at READ COMMITTED), and an UPDATE by primary key claims them. Only a
+single row whose message the caller already has takes one statement.
 """
 
 from collections.abc import Sequence
@@ -16,22 +17,19 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox_message import Reservation
-from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
 from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     Inserted,
     Locked,
     Statements,
     aggregates_json,
-    claimable_on_insert,
     names_of,
     render,
     render_all,
 )
+from pragmatic_ddd_sqlalchemy.dialects.mysql_insert import MySqlInsert
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
-
-_UNCONFIRMED_STATE = {"status": "SENT", "sent_at": UNCONFIRMED_AT.replace(tzinfo=None)}
 
 # The locking statement returns at most 8 MiB of payloads. Larger ones are read afterwards, and
 # only for the rows that fit into the batch.
@@ -72,6 +70,9 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
     "oldest_p": "ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1",
     # MySQL cannot lock a JSON_TABLE and needs OF. MariaDB lacks OF and ignores this comment.
     "of_o": "/*!80001 OF o */",
+    # The session's level. Each server executes the comment with its own variable name.
+    "is_read_committed": """(
+    /*!80003 @@transaction_isolation */ /*M! @@tx_isolation */ = 'READ-COMMITTED')""",
     "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
     "key": "VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
     "error": "VARCHAR(4000) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
@@ -290,37 +291,37 @@ FOR UPDATE {of_o} SKIP LOCKED
     delete="DELETE o FROM {ids} {by_id}",
 )
 
-# Above READ COMMITTED no row is claimed on insert, because a snapshot older than the aggregate's
-# lock could miss a predecessor. Each server executes the comment with its own variable name.
-_RESERVE = """
-SELECT UTC_TIMESTAMP(6) AS clock,
-    UTC_TIMESTAMP(6) + INTERVAL :grace SECOND AS grace_end,
-    /*!80003 @@transaction_isolation */ /*M! @@tx_isolation */ = 'READ-COMMITTED' AND (
+# The second column needs a writable server. Without it, an idle relay would not notice that its
+# server has been demoted.
+_FIND_DUE = """
+SELECT (
+    SELECT o.id FROM {outbox} AS o FORCE INDEX ({due})
+    WHERE o.due_sort <= UTC_TIMESTAMP(6)
+    ORDER BY o.due_sort, o.id LIMIT 1
+), (SELECT 1 FROM {outbox} AS w WHERE FALSE FOR UPDATE)
+"""
+
+# An UPDATE cannot skip a locked row, but the first subquery can. Both comparisons with o.id are
+# needed: with only the subquery MariaDB scans the table, and with only the parameter it waits.
+# At READ COMMITTED, the second subquery reads a snapshot and waits for no lock. In an UPDATE with a
+# join it would lock the rows. Derived tables are required to read the table that is being updated.
+_CLAIM_ONE = """
+UPDATE {outbox} AS o FORCE INDEX (PRIMARY)
+SET o.claim_token = :claim_token, o.claimed_at = UTC_TIMESTAMP(6),
+    o.due_at = UTC_TIMESTAMP(6) + INTERVAL :lease SECOND, o.status = 'PROCESSING'
+WHERE o.id = :id AND o.id = (
+    SELECT unlocked.id FROM (
+        SELECT u.id FROM {outbox} AS u FORCE INDEX (PRIMARY)
+        WHERE u.id = :id LIMIT 1 FOR UPDATE SKIP LOCKED
+    ) AS unlocked
+) AND o.message_id = :message_id AND {waits} AND (
+    SELECT oldest.id FROM (
         SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
-        WHERE p.unsent = 1 AND p.aggregate_type = a.aggregate_type
-            AND p.aggregate_id = a.aggregate_id AND NOT (p.claim_token <=> :claim_token)
-        LIMIT 1
-    ) IS NULL AS is_free
-FROM JSON_TABLE(:batch, '$[*]' COLUMNS (place FOR ORDINALITY,
-    aggregate_type {key} PATH '$.aggregate_type', aggregate_id {key} PATH '$.aggregate_id')) AS a
-ORDER BY a.place
-"""
-
-_CLOCK = "SELECT UTC_TIMESTAMP(6) AS clock"
-
-# VALUES has only placeholders, so that the driver can send many rows in one statement.
-_INSERT = """
-INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
-    event_type, event_version, payload, headers, status, attempts, failures, due_at,
-    claim_token, claimed_at, created_at{sent_at})
-VALUES (:message_id, :aggregate_type, :aggregate_id, :aggregate_version, :event_index,
-    :event_type, :event_version, :payload, :headers, :status, :attempts, :failures, :due_at,
-    :claim_token, :claimed_at, :created_at{sent_at_value})
-"""
-
-_INSERTED = """
-SELECT o.message_id, o.id, DATABASE() AS default_schema
-FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id}) ON o.message_id = b.value
+        WHERE p.unsent = 1 AND p.aggregate_type = :aggregate_type
+            AND p.aggregate_id = :aggregate_id
+        {oldest_p}
+    ) AS oldest
+) = :id
 """
 
 # Until a transaction has begun, a proxy may run a SELECT in autocommit, which uses up the level.
@@ -361,120 +362,6 @@ FOR UPDATE {of_o} SKIP LOCKED
 
 
 @attrs.frozen(kw_only=True)
-class _MySqlInsert:
-    """Inserts rows in three statements: check for predecessors, insert, and read the ids.
-
-    The check is a separate SELECT because a subquery on the INSERT's own table fails on the
-    auto-increment column. The ids are read back because MySQL has no INSERT ... RETURNING.
-    """
-
-    _clock: Sql
-    _reserve: Sql
-    _insert: Sql
-    _insert_unconfirmed: Sql
-    _inserted: Sql
-
-    @classmethod
-    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
-        """Build the statements for a table."""
-        names = FRAGMENTS | names_of(table, dialect)
-        return cls(
-            clock=render(_CLOCK, names),
-            reserve=render(_RESERVE, names),
-            insert=render(_INSERT, {"sent_at": "", "sent_at_value": ""} | names),
-            insert_unconfirmed=render(
-                _INSERT, {"sent_at": ", sent_at", "sent_at_value": ", :sent_at"} | names
-            ),
-            inserted=render(_INSERTED, names),
-        )
-
-    def insert(
-        self,
-        connection: sa.Connection,
-        rows: Sequence[dict[str, Any]],
-        reservation: Reservation | None,
-    ) -> dict[str, Inserted]:
-        """Insert rows in the given order; see ``IOutboxDialect.insert``."""
-        check_packet_size(connection, rows)
-        states = self._initial_states(connection, rows, reservation)
-        self._insert.execute_many(
-            connection, [row | state for row, state in zip(rows, states, strict=True)]
-        )
-        owned = {
-            row["message_id"]: state["claim_token"] is not None
-            for row, state in zip(rows, states, strict=True)
-        }
-        return self._read_ids(connection, owned)
-
-    def insert_unconfirmed(
-        self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
-    ) -> dict[str, Inserted]:
-        """Insert rows for a connector; see ``IOutboxDialect.insert_unconfirmed``."""
-        check_packet_size(connection, rows)
-        state = _unclaimed_state(self._clock.execute(connection).scalar_one()) | _UNCONFIRMED_STATE
-        self._insert_unconfirmed.execute_many(connection, [row | state for row in rows])
-        return self._read_ids(connection, {row["message_id"]: False for row in rows})
-
-    def _read_ids(self, connection: sa.Connection, owned: dict[str, bool]) -> dict[str, Inserted]:
-        return {
-            row.message_id: Inserted(
-                id=row.id, owned=owned[row.message_id], default_schema=row.default_schema
-            )
-            for batch in batches(list(owned))
-            for row in self._inserted.execute(connection, {"batch": batch})
-        }
-
-    def _initial_states(
-        self,
-        connection: sa.Connection,
-        rows: Sequence[dict[str, Any]],
-        reservation: Reservation | None,
-    ) -> list[dict[str, Any]]:
-        """Return the initial status, claim and time columns of each row."""
-        claimable = claimable_on_insert(rows, reservation)
-        aggregates = {
-            (row["aggregate_type"], row["aggregate_id"])
-            for row, is_claimable in zip(rows, claimable, strict=True)
-            if is_claimable
-        }
-        if reservation is None or not aggregates:
-            clock = self._clock.execute(connection).scalar_one()
-            return [_unclaimed_state(clock)] * len(rows)
-        found = self._check_predecessors(connection, sorted(aggregates), reservation)
-        clock = found[0].clock
-        owned = _unclaimed_state(clock) | {
-            "claim_token": reservation.claim_token,
-            "claimed_at": clock,
-            "due_at": found[0].grace_end,
-        }
-        free = {
-            aggregate
-            for aggregate, row in zip(sorted(aggregates), found, strict=True)
-            if row.is_free
-        }
-        return [
-            owned
-            if is_claimable and (row["aggregate_type"], row["aggregate_id"]) in free
-            else _unclaimed_state(clock)
-            for row, is_claimable in zip(rows, claimable, strict=True)
-        ]
-
-    def _check_predecessors(
-        self,
-        connection: sa.Connection,
-        aggregates: Sequence[tuple[str, str]],
-        reservation: Reservation,
-    ) -> Sequence[sa.Row[Any]]:
-        keys = [{"aggregate_type": kind, "aggregate_id": key} for kind, key in aggregates]
-        parameters = {
-            "batch": as_json(keys),
-            "claim_token": reservation.claim_token,
-            "grace": reservation.grace.total_seconds(),
-        }
-        return self._reserve.execute(connection, parameters).all()
-
-
-@attrs.frozen(kw_only=True)
 class MySqlDialect:
     """The SQL for one table in MySQL or MariaDB."""
 
@@ -484,10 +371,11 @@ class MySqlDialect:
     isolation_level: str | None = None
     opening: Sequence[Sql] = _OPENING
     lock_due_from: Sql | None = None
-    find_due: Sql | None = None
+    find_due: Sql
+    claim_one: Sql
     has_concurrent_writers: bool = True
     min_server_version: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
-    _insert: _MySqlInsert
+    _insert: MySqlInsert
     _gaps: Sql
     _mark: Sql
     _read: Sql
@@ -499,7 +387,9 @@ class MySqlDialect:
         names = FRAGMENTS | names_of(table, dialect)
         return cls(
             statements=render_all(STATEMENTS, names),
-            insert=_MySqlInsert.for_table(table, dialect),
+            find_due=render(_FIND_DUE, names),
+            claim_one=render(_CLAIM_ONE, names),
+            insert=MySqlInsert.for_table(table, names),
             gaps=render(_GAPS, names),
             mark=render(_MARK, names),
             read=render(_READ, names),
@@ -580,15 +470,3 @@ class MySqlDialect:
 def is_mariadb(dialect: sa.Dialect) -> bool:
     """Return whether the connected server is MariaDB."""
     return bool(getattr(dialect, "is_mariadb", False))
-
-
-def _unclaimed_state(clock: object) -> dict[str, Any]:
-    return {
-        "status": "PENDING",
-        "attempts": 0,
-        "failures": 0,
-        "claim_token": None,
-        "claimed_at": None,
-        "due_at": clock,
-        "created_at": clock,
-    }

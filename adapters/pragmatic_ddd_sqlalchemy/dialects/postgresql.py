@@ -469,6 +469,7 @@ class PostgreSqlDialect:
     opening: Sequence[Sql] = ()
     lock_due_from: Sql
     find_due: Sql
+    claim_one: Sql | None = None
     has_concurrent_writers: bool = True
     min_server_version: str = "PostgreSQL 12 (AS MATERIALIZED)"
     _insert: _PostgreSqlInsert

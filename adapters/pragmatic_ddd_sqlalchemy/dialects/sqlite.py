@@ -355,6 +355,7 @@ class SqliteDialect:
     opening: Sequence[Sql] = ()
     lock_due_from: Sql | None = None
     find_due: Sql | None = None
+    claim_one: Sql | None = None
     has_concurrent_writers: bool = False
     min_server_version: str = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
     _insert: Sql

@@ -10,6 +10,9 @@ A claim has two steps:
 Step 2 therefore sees any row that was skipped or has been claimed since step 1. Once every older
 row is sent or part of the same claim, order is guaranteed, because a sent row never becomes unsent.
 
+On MySQL and MariaDB, one UPDATE claims a single new row if a snapshot shows it as the oldest unsent
+row of its aggregate. That is safe for the same reason, even if the snapshot is older than the lock.
+
 In a long backlog on PostgreSQL, step 1 resumes at the due time that the previous claim reached,
 except four times a second. It passes over retries, expired leases and rows that appear before that
 position, as after a late commit. Step 2 still sees them, so no successor overtakes them. The next
@@ -38,7 +41,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox import batch_cutoff
-from pragmatic_ddd.ports.outbox_message import ClaimedMessage
+from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.connections.timeouts import terminate_suspended
 from pragmatic_ddd_sqlalchemy.dialects.dialect import (
@@ -138,6 +141,39 @@ class Claimer:
 
         return self._run(claim, lease_seconds) if ids else []
 
+    def claim_lone(
+        self, stored: StoredMessage, lease_seconds: float
+    ) -> list[ClaimedMessage] | None:
+        """Claim a row in one statement, or return ``None`` if that needs a transaction."""
+        statement = self.dialect.claim_one
+        if statement is None or self._in_doubt or not self.transactions.can_autocommit:
+            return None
+        claimed = ClaimedMessage(
+            id=stored.id,
+            message=stored.message,
+            claim_token=secrets.token_hex(16),
+            deadline=time.monotonic() + lease_seconds,
+            stored_at=stored.stored_at,
+        )
+        parameters = {
+            "id": stored.id,
+            "message_id": stored.message.message_id,
+            "aggregate_type": stored.message.aggregate_type,
+            "aggregate_id": stored.message.aggregate_id,
+            "claim_token": claimed.claim_token,
+            "lease": lease_seconds,
+        }
+        try:
+            with self.outages.watching():
+                count = self.transactions.single(
+                    lambda connection: statement.execute(connection, parameters).rowcount,
+                    otherwise=self.transactions.write,
+                )
+        except BaseException:
+            self._in_doubt.add((claimed.id, claimed.claim_token))
+            raise
+        return [claimed] if count else []
+
     def _is_idle(self) -> bool:
         """Return whether one statement has shown that a claim would find nothing."""
         find_due = self.dialect.find_due
@@ -152,7 +188,9 @@ class Claimer:
 
     def _terminate_suspended(self, connection: sa.Connection) -> None:
         """After an empty claim, end the frozen transactions that may have locked due rows."""
-        find_due = self.dialect.find_due  # only PostgreSQL has it, and only PostgreSQL needs this
+        if connection.dialect.name != "postgresql":  # the others end them without being asked
+            return
+        find_due = self.dialect.find_due
         now = time.monotonic()
         if find_due is not None and now >= self._terminate_at:
             self._terminate_at = now + _TERMINATE_EVERY_SECONDS

@@ -187,4 +187,4 @@ def _stored(
             deadline=started + reservation.grace.total_seconds(),
             stored_at=started,
         )
-    return StoredMessage(id=inserted.id, message=message, claim=claim)
+    return StoredMessage(id=inserted.id, message=message, claim=claim, stored_at=started)

@@ -285,6 +285,19 @@ class SqlAlchemyOutboxStore:
         self.check_may_send()
         return self._claimer.claim(ids, lease.total_seconds())
 
+    def claim_lone(
+        self, stored: StoredMessage, *, lease: dt.timedelta
+    ) -> list[ClaimedMessage] | None:
+        """See ``ILoneClaimStore``. Only MySQL and MariaDB have such a claim.
+
+        :meta private:
+        """
+        check_within_horizon(lease, self.horizon, "lease")
+        if self.mode is not OutboxMode.RELAY:
+            return []
+        self.check_may_send()
+        return self._claimer.claim_lone(stored, lease.total_seconds())
+
     def unclaimed(self, ids: Sequence[int]) -> set[int]:
         if not ids or self.mode is not OutboxMode.RELAY:
             return set()
@@ -322,9 +335,10 @@ class SqlAlchemyOutboxStore:
         if not failed:
             return 0
         failures = [failure_of(one) for one in failed]
+        is_postgresql = self.engine.dialect.name == "postgresql"
         return self._write_results(
             lambda connection: self._dialect.dead_letter(connection, failures),
-            batch_count=len(list(batches(failures))),
+            is_one_statement=is_postgresql and len(list(batches(failures))) == 1,
         )
 
     def tidy(self) -> int:
@@ -457,13 +471,15 @@ class SqlAlchemyOutboxStore:
         def update(connection: sa.Connection) -> int:
             return sum(statement.execute(connection, part).rowcount for part in parts)
 
-        return self._write_results(update, batch_count=len(parts))
+        return self._write_results(update, is_one_statement=len(parts) == 1)
 
-    def _write_results(self, update: Callable[[sa.Connection], int], *, batch_count: int) -> int:
-        """Run ``update`` atomically. On PostgreSQL, it must execute one statement per batch."""
+    def _write_results(
+        self, update: Callable[[sa.Connection], int], *, is_one_statement: bool
+    ) -> int:
+        """Run ``update`` atomically."""
         transactions = self._store_transactions
         with self._claimer.outages.watching():
-            if batch_count > 1:
+            if not is_one_statement:
                 return transactions.write(update)
             return transactions.single(update, otherwise=transactions.write)
 

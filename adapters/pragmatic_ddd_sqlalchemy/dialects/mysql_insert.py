@@ -1,0 +1,255 @@
+"""Inserts outbox rows on MySQL and MariaDB.
+
+A single row takes one statement, because the server reports its id. Several rows take three: read
+the clock, insert, and read the ids, since MySQL has no INSERT ... RETURNING.
+
+At READ COMMITTED, a row can be claimed on insert after a check for predecessors, which also reads
+the clock. That check is a separate SELECT, because a subquery on the INSERT's own table fails on
+the auto-increment column.
+"""
+
+import datetime as dt
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, Self
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+
+from pragmatic_ddd.ports.outbox_message import Reservation
+from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
+from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted, claimable_on_insert, render
+from pragmatic_ddd_sqlalchemy.dialects.sql import Sql, schema_of
+from pragmatic_ddd_sqlalchemy.errors import server_code
+from pragmatic_ddd_sqlalchemy.rows import as_json, batches, utc
+from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
+
+_Aggregate = tuple[str, str]
+
+_UNCONFIRMED_STATE = {"status": "SENT", "sent_at": UNCONFIRMED_AT.replace(tzinfo=None)}
+_NULL_NOT_ALLOWED = 1048
+
+# Keys of ``Connection.info`` for what earlier inserts have seen. An outdated value costs only time.
+_DEFAULT_SCHEMA = "pragmatic_ddd.default_schema"
+_LEVELS_WITHOUT_CLAIMS = "pragmatic_ddd.levels_without_claims"
+
+# Above READ COMMITTED no row is claimed on insert, because a snapshot older than the aggregate's
+# lock could miss a predecessor.
+_RESERVE = """
+SELECT UTC_TIMESTAMP(6) AS clock, {is_read_committed} AS is_read_committed,
+    {is_read_committed} AND (
+        SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
+        WHERE p.unsent = 1 AND p.aggregate_type = a.aggregate_type
+            AND p.aggregate_id = a.aggregate_id AND NOT (p.claim_token <=> :claim_token)
+        LIMIT 1
+    ) IS NULL AS is_free
+FROM JSON_TABLE(:batch, '$[*]' COLUMNS (place FOR ORDINALITY,
+    aggregate_type {key} PATH '$.aggregate_type', aggregate_id {key} PATH '$.aggregate_id')) AS a
+ORDER BY a.place
+"""
+
+_CLOCK = "SELECT UTC_TIMESTAMP(6) AS clock"
+
+# VALUES has only placeholders, so that the driver can send many rows in one statement.
+_INSERT = """
+INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
+    event_type, event_version, payload, headers, status, attempts, failures, due_at,
+    claim_token, claimed_at, created_at{sent_at})
+VALUES (:message_id, :aggregate_type, :aggregate_id, :aggregate_version, :event_index,
+    :event_type, :event_version, :payload, :headers, :status, :attempts, :failures, :due_at,
+    :claim_token, :claimed_at, :created_at{sent_at_value})
+"""
+
+# It cannot return the session's default database, so it fails unless that is the expected one: a
+# single row with NULL in a required column is an error in every SQL mode. INSERT ... SELECT could
+# have a WHERE clause, but takes a table lock for the auto-increment column on MariaDB.
+_INSERT_ONE = """
+INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
+    event_type, event_version, payload, headers, status, attempts, failures, due_at,
+    claim_token, claimed_at, created_at)
+VALUES (
+    IF(:default_schema IS NULL OR CAST(DATABASE() AS BINARY) = :default_schema, :message_id, NULL),
+    :aggregate_type, :aggregate_id, :aggregate_version, :event_index, :event_type, :event_version,
+    :payload, :headers, 'PENDING', 0, 0, UTC_TIMESTAMP(6) + INTERVAL :grace SECOND,
+    :claim_token, IF(:claim_token IS NULL, NULL, UTC_TIMESTAMP(6)), UTC_TIMESTAMP(6))
+"""
+
+_INSERTED = """
+SELECT o.message_id, o.id, DATABASE() AS default_schema
+FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id}) ON o.message_id = b.value
+"""
+
+
+class _Claims(NamedTuple):
+    """The reservation of each row that is claimed on insert, and the time if it was read."""
+
+    reservations: Sequence[Reservation | None]
+    clock: dt.datetime | None = None
+
+
+@attrs.frozen(kw_only=True)
+class MySqlInsert:
+    """The statements that insert into one outbox table."""
+
+    _table: sa.Table
+    _clock: Sql
+    _reserve: Sql
+    _insert: Sql
+    _insert_one: Sql
+    _insert_unconfirmed: Sql
+    _inserted: Sql
+
+    @classmethod
+    def for_table(cls, table: sa.Table, names: Mapping[str, str | sa.Table]) -> Self:
+        """Build the statements from the dialect's fragments and the table's names."""
+        return cls(
+            table=table,
+            clock=render(_CLOCK, names),
+            reserve=render(_RESERVE, names),
+            insert=render(_INSERT, {"sent_at": "", "sent_at_value": "", **names}),
+            insert_one=render(_INSERT_ONE, names),
+            insert_unconfirmed=render(
+                _INSERT, {"sent_at": ", sent_at", "sent_at_value": ", :sent_at", **names}
+            ),
+            inserted=render(_INSERTED, names),
+        )
+
+    def insert(
+        self,
+        connection: sa.Connection,
+        rows: Sequence[dict[str, Any]],
+        reservation: Reservation | None,
+    ) -> dict[str, Inserted]:
+        """Insert rows in the given order; see ``IOutboxDialect.insert``."""
+        check_packet_size(connection, rows)
+        claims = self._claims(connection, rows, reservation)
+        if len(rows) == 1:
+            inserted = self._insert_lone_row(connection, rows[0], claims.reservations[0])
+            if inserted is not None:
+                return inserted
+        clock = claims.clock or self._read_clock(connection)
+        values = [
+            row | _initial_state(clock, claim)
+            for row, claim in zip(rows, claims.reservations, strict=True)
+        ]
+        self._insert.execute_many(connection, values)
+        return self._read_ids(connection, values)
+
+    def insert_unconfirmed(
+        self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
+    ) -> dict[str, Inserted]:
+        """Insert rows for a connector; see ``IOutboxDialect.insert_unconfirmed``."""
+        check_packet_size(connection, rows)
+        state = _initial_state(self._read_clock(connection), None) | _UNCONFIRMED_STATE
+        values = [row | state for row in rows]
+        self._insert_unconfirmed.execute_many(connection, values)
+        return self._read_ids(connection, values)
+
+    def _insert_lone_row(
+        self, connection: sa.Connection, row: dict[str, Any], claim: Reservation | None
+    ) -> dict[str, Inserted] | None:
+        """Insert a row, or return ``None`` if the session's default database is not known."""
+        default_schema = None  # it is irrelevant for a table with a schema
+        if schema_of(self._table, connection) is None:
+            initial_schema = connection.dialect.default_schema_name
+            default_schema = connection.info.get(_DEFAULT_SCHEMA, initial_schema)
+            if default_schema is None:
+                return None
+        parameters = {
+            "default_schema": default_schema,
+            "claim_token": None if claim is None else claim.claim_token,
+            "grace": 0 if claim is None else claim.grace.total_seconds(),
+        }
+        try:
+            result = self._insert_one.execute(connection, row | parameters)
+        except DBAPIError as error:
+            if server_code(error) != _NULL_NOT_ALLOWED:
+                raise
+            return None
+        if not result.lastrowid:  # a trigger has dropped the row, or a proxy its id
+            return self._read_ids(connection, [row | parameters])
+        inserted = Inserted(
+            id=result.lastrowid, owned=claim is not None, default_schema=default_schema
+        )
+        return {row["message_id"]: inserted}
+
+    def _read_clock(self, connection: sa.Connection) -> dt.datetime:
+        return _naive_utc(self._clock.execute(connection).scalar_one())
+
+    def _read_ids(
+        self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
+    ) -> dict[str, Inserted]:
+        owned = {row["message_id"]: row["claim_token"] is not None for row in rows}
+        inserted = {}
+        for batch in batches(list(owned)):
+            for row in self._inserted.execute(connection, {"batch": batch}):
+                inserted[row.message_id] = Inserted(
+                    id=row.id, owned=owned[row.message_id], default_schema=row.default_schema
+                )
+                connection.info[_DEFAULT_SCHEMA] = row.default_schema
+        return inserted
+
+    def _claims(
+        self,
+        connection: sa.Connection,
+        rows: Sequence[dict[str, Any]],
+        reservation: Reservation | None,
+    ) -> _Claims:
+        """Decide which rows are claimed on insert."""
+        if reservation is None:
+            return _Claims([None] * len(rows))
+        claimable = list(zip(rows, claimable_on_insert(rows, reservation), strict=True))
+        to_check = {
+            _aggregate_of(row)
+            for row, is_claimable in claimable
+            if is_claimable and _needs_check(row)
+        }
+        free, clock = self._check_predecessors(connection, sorted(to_check), reservation)
+        reservations = []
+        for row, is_claimable in claimable:
+            is_claimed = is_claimable and (not _needs_check(row) or _aggregate_of(row) in free)
+            reservations.append(reservation if is_claimed else None)
+        return _Claims(reservations, clock)
+
+    def _check_predecessors(
+        self, connection: sa.Connection, aggregates: Sequence[_Aggregate], reservation: Reservation
+    ) -> tuple[set[_Aggregate], dt.datetime | None]:
+        """Return the aggregates that certainly have no unsent row, and the time if it was read."""
+        # A pooled connection can serve engines with different levels.
+        level = connection.get_execution_options().get("isolation_level")
+        levels_without_claims = connection.info.setdefault(_LEVELS_WITHOUT_CLAIMS, set())
+        if not aggregates or level in levels_without_claims:
+            return set(), None
+        keys = [{"aggregate_type": kind, "aggregate_id": key} for kind, key in aggregates]
+        parameters = {"batch": as_json(keys), "claim_token": reservation.claim_token}
+        found = self._reserve.execute(connection, parameters).all()
+        if not found[0].is_read_committed:
+            levels_without_claims.add(level)
+        free = {aggregate for aggregate, row in zip(aggregates, found, strict=True) if row.is_free}
+        return free, _naive_utc(found[0].clock)
+
+
+def _aggregate_of(row: Mapping[str, Any]) -> _Aggregate:
+    return row["aggregate_type"], row["aggregate_id"]
+
+
+def _needs_check(row: Mapping[str, Any]) -> bool:
+    """A claimable row without a version is a job without a key, which nothing precedes."""
+    return row["aggregate_version"] is not None
+
+
+def _naive_utc(clock: dt.datetime | str) -> dt.datetime:
+    return utc(clock).replace(tzinfo=None)
+
+
+def _initial_state(clock: dt.datetime, claim: Reservation | None) -> dict[str, Any]:
+    """Return the status, claim and time columns of a new row."""
+    return {
+        "status": "PENDING",
+        "attempts": 0,
+        "failures": 0,
+        "claim_token": None if claim is None else claim.claim_token,
+        "claimed_at": None if claim is None else clock,
+        "due_at": clock if claim is None else clock + claim.grace,
+        "created_at": clock,
+    }
