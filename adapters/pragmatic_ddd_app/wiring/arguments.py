@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from pragmatic_ddd_opentelemetry import Tracing
 
 ALL_ROLES = ("write", "relay", "consume")
+SETTINGS_ARGUMENT = "the settings argument"  # the name of that configuration source
 EXPECTED_EVENTS = "events must be a list of event classes, such as [OrderPaid]"
 
 OWN_HEADERS = frozenset(
@@ -146,7 +147,7 @@ def settings_source(
 ) -> IConfigurationSource:
     """Return the settings in order of precedence."""
     if given is None or isinstance(given, Mapping):
-        overrides = MappingConfigurationSource(given or {}, name="the settings argument")
+        overrides = MappingConfigurationSource(given or {}, name=SETTINGS_ARGUMENT)
         return LayeredConfigurationSource([overrides, EnvironmentConfigurationSource(), _DEFAULTS])
     check_port("settings", given, IConfigurationSource)
     return LayeredConfigurationSource([given, _DEFAULTS])

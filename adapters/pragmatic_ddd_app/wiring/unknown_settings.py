@@ -14,6 +14,7 @@ from pragmatic_ddd.application.configuration.sources import (
 )
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.ports import IConfigurationSource
+from pragmatic_ddd_app.wiring.arguments import SETTINGS_ARGUMENT
 
 _TOPIC = "EVENT_TOPIC_"
 _RESERVED = ("OUTBOX_", "EVENT_LOCAL_")
@@ -56,7 +57,7 @@ def unknown_settings(source: IConfigurationSource, valid: Collection[str]) -> It
     for key in map(str, keys_of(source)):
         origin = origin_of(source, key)
         # A shared file may route other services' events, and a subscriber may be in any service.
-        is_local = "settings argument" in origin and ".subscriber." not in key
+        is_local = origin.endswith(SETTINGS_ARGUMENT) and ".subscriber." not in key
         is_ours = is_local or not variable_of(key).startswith(_TOPIC)
         if key not in valid and (meant := _meant(variable_of(key), keys, is_ours=is_ours)):
             yield _unknown(f"setting {key}{origin}", keys[meant])
