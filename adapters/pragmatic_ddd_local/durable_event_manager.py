@@ -17,9 +17,10 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import IEventMetrics, IEventSerializer, OutboxMessage, PublishPath, Receipt
 from pragmatic_ddd.ports.consumer import Addressee, IIntake, ReceivedEvent
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, current_claims
 from pragmatic_ddd_local.confirmation import TOPIC
 
-_RECEIPT = Receipt(f"{TOPIC}: stored for the durable subscribers")
+_RECEIPT = Receipt(STORED_RECEIPT)
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -52,14 +53,14 @@ class DurableEventManager(EventManagerBase):
         return [self.publish(event) for event in events]
 
     def publish_stored(self, message: OutboxMessage) -> Receipt:
-        self._store([ReceivedEvent(message=message)])
+        self._store([_from_outbox(message)])
         return _RECEIPT
 
     def publish_runs(
         self, runs: Sequence[Sequence[OutboxMessage]]
     ) -> Sequence[Sequence[Receipt | Exception]]:
         try:
-            self._store([ReceivedEvent(message=message) for run in runs for message in run])
+            self._store([_from_outbox(message) for run in runs for message in run])
         except BrokerUnavailableError:
             raise
         except EventPublishError:  # find the invalid message
@@ -89,3 +90,7 @@ class DurableEventManager(EventManagerBase):
             raise BrokerUnavailableError(message_id, TOPIC, str(error)) from error
         except EventDeserializationError as error:
             raise EventPublishError(message_id, TOPIC, error.reason) from error
+
+
+def _from_outbox(message: OutboxMessage) -> ReceivedEvent:
+    return ReceivedEvent(message=message, outbox_claim=current_claims.get().get(message.message_id))

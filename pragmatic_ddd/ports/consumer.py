@@ -18,6 +18,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import attrs
 
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
+from pragmatic_ddd.ports.outbox_claim import OutboxClaim
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 RawT = TypeVar("RawT")
@@ -56,12 +57,14 @@ class ReceivedEvent:
         topic: The topic that it came from, or an empty string if unknown.
         has_stable_aggregate_id: False if a decoder generates another one for each copy of the
             message. Added in 0.4.
+        outbox_claim: Without a broker, the claim on its outbox row. Broker adapters leave it unset.
     """
 
     message: OutboxMessage
     addressee: Addressee = EVERYBODY
     topic: str = ""
     has_stable_aggregate_id: bool = True
+    outbox_claim: OutboxClaim | None = attrs.field(default=None, eq=False, repr=False)
 
 
 @attrs.define(eq=False)

@@ -2,13 +2,13 @@
 
 A statement declines everything but the common case, and the store then runs a transaction: for a
 duplicate, a late event, a changed subscription, a failure, a probe, a dependency, an expired lease
-or a race.
+or a race. Given the claims on the events' outbox rows, the store also marks those rows as sent.
 """
 
 import datetime as dt
 import itertools
 from collections.abc import Collection, Sequence
-from typing import NamedTuple, TypedDict
+from typing import NamedTuple, NotRequired, TypedDict
 
 import attrs
 import sqlalchemy as sa
@@ -22,6 +22,7 @@ from pragmatic_ddd.ports.deliveries import (
     ClaimRequest,
     Stored,
 )
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.deliveries.claims import QUEUES_PER_WORKER
@@ -40,7 +41,7 @@ from pragmatic_ddd_sqlalchemy.dialects.replanned_sql import ReplannedSql
 from pragmatic_ddd_sqlalchemy.durable.rows import ClaimRow, DeliveryReference, claimed_delivery
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.durable.transactions import suspension_marker
-from pragmatic_ddd_sqlalchemy.rows import as_json
+from pragmatic_ddd_sqlalchemy.rows import as_json, fence_of
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 # The server holds a statement's parameters in memory several times over.
@@ -52,6 +53,7 @@ class _StoreRow(DeliveryReference):
     """A claimed delivery. Without any, there is one row whose other columns are NULL."""
 
     is_stored: bool
+    marked_count: NotRequired[int]
 
 
 class _PollRow(ClaimRow):
@@ -67,6 +69,18 @@ class _PollRow(ClaimRow):
 class _ReleaseRow(TypedDict):
     queue_key: str | None
     is_drained: bool
+
+
+class Appended(NamedTuple):
+    """The result of the store statement.
+
+    Attributes:
+        stored: The new deliveries.
+        marked: The events' outbox claims, if all of their rows were marked as sent.
+    """
+
+    stored: Stored
+    marked: Sequence[OutboxClaim]
 
 
 class Polled(NamedTuple):
@@ -114,13 +128,18 @@ class SingleStatements:
             "suspension_marker": suspension_marker(lease),
             "max_queues": str(MAX_BATCH_SIZE),
             "max_bytes": str(MAX_CLAIM_BYTES),
+            **dict.fromkeys(delivery_sql.MARKING, ""),
             **delivery_sql.FRAGMENTS,
         }
 
-        def rendered(text: str) -> str:
-            return render(text, fragments).text
+        def rendered(text: str, **overrides: str) -> str:
+            return render(text, fragments | overrides).text
 
         self._store = ReplannedSql[_StoreRow](rendered(delivery_sql.STORE), named_tables)
+        # A separate form, because a process that only consumes may not update the outbox.
+        marking = rendered(delivery_sql.STORE, **delivery_sql.MARKING)
+        self._store_and_mark = ReplannedSql[_StoreRow](marking, named_tables)
+        self._has_outbox = outbox is not None
         self._claim = ReplannedSql[_PollRow](rendered(delivery_sql.CLAIM), named_tables)
         self._release = ReplannedSql[_ReleaseRow](rendered(delivery_sql.RELEASE), named_tables)
 
@@ -130,7 +149,7 @@ class SingleStatements:
         expected: Group,
         events: Sequence[ReceivedEvent],
         requests: Sequence[ClaimRequest],
-    ) -> Stored | None:
+    ) -> Appended | None:
         """Store events if all are new and the subscriptions are as expected; otherwise none.
 
         Raises:
@@ -157,11 +176,20 @@ class SingleStatements:
             "first": as_json(first_deliveries(rows)),
             "claim_token": rows.claim_token,
         }
+        statement = self._store
+        claims = [event.outbox_claim for event in events if self._has_outbox and event.outbox_claim]
+        if claims:
+            statement = self._store_and_mark
+            parameters["claims"] = as_json([fence_of(claim.claimed) for claim in claims])
+            parameters["receipt"] = STORED_RECEIPT
+            for claim in claims:
+                claim.may_be_marked = True
         with self.in_doubt.watching(rows.claim_token):
-            found = self._store.fetch(connection, parameters)
+            found = statement.fetch(connection, parameters)
         if not found[0]["is_stored"]:
             return None
-        return rows.result(row for row in found if row["queue_key"])
+        stored = rows.result(row for row in found if row["queue_key"])
+        return Appended(stored, claims if found[0].get("marked_count") == len(claims) else ())
 
     def claim(
         self, connection: sa.Connection, requests: Sequence[ClaimRequest], now: dt.datetime

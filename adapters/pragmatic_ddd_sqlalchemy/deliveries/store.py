@@ -156,7 +156,9 @@ class SqlAlchemyDeliveryStore:
         try:
             with self._outages.watching():
                 unreadable: list[ClaimedQueue] = []
-                plain = [request for request in requests if not request.latest_only]
+                plain = [
+                    request for request in requests if not (request.latest_only or request.fair_by)
+                ]
                 if self._statements is not None and plain:
                     claims, unreadable = self._claim_in_one_statement(self._statements, plain)
                 if others := [request for request in requests if request.subscriber not in claims]:
@@ -267,13 +269,19 @@ class SqlAlchemyDeliveryStore:
         if statements is None or group is None or group.missing(self._declared.values()):
             return None
         try:
-            return self._transactions.single(
+            appended = self._transactions.single(
                 lambda connection: statements.store(connection, group, events, requests)
             )
         except OutboxStoreError as error:
             if not is_unique_violation(error.__cause__):
                 raise
             return None
+        if appended is None:
+            return None
+        # Only now, because with some drivers the statement is followed by a separate commit.
+        for claim in appended.marked:
+            claim.is_marked = True
+        return appended.stored
 
     def _append(
         self,

@@ -81,12 +81,30 @@ verified AS MATERIALIZED (
         {now}, {now}, {due_at}
     FROM {new_deliveries} WHERE (SELECT is_stored FROM verified)
     RETURNING id, queue_key, message_id
-), result AS (
-    SELECT verified.is_stored, inserted.* FROM verified LEFT JOIN inserted ON (
+), {mark_as_sent} result AS (
+    SELECT verified.is_stored, inserted.* {marked_count} FROM verified LEFT JOIN inserted ON (
         inserted.queue_key IN (
             SELECT queue_key FROM reserved WHERE claim_token = CAST(:claim_token AS text))
     ) IS TRUE
 )"""
+
+# The fragments with which STORE also marks the events' outbox rows as sent. Counting `inserted`
+# makes it lock them last, and it skips locked ones. So it waits for no outbox row while it holds a
+# queue, and for no queue while it holds an outbox row.
+MARKING = {
+    "mark_as_sent": """marked AS (
+    UPDATE {outbox} AS o SET status = 'SENT', sent_at = clock_timestamp(), last_error = NULL,
+        receipt = CAST(:receipt AS text)
+    FROM json_to_recordset(CAST(:claims AS json)) AS b (id bigint, claim_token text), LATERAL (
+        SELECT id FROM {outbox} WHERE id = b.id AND claim_token = b.claim_token
+            AND status || '' IN ('PENDING', 'PROCESSING') FOR UPDATE SKIP LOCKED
+    ) AS held
+    WHERE o.id = ANY (ARRAY[held.id]) AND NULLIF(b.id, b.id) IS NULL
+        AND (SELECT is_stored FROM verified) AND (SELECT count(*) FROM inserted) >= 0
+    RETURNING o.id
+),""",
+    "marked_count": ", (SELECT count(*) FROM marked) AS marked_count",
+}
 
 # It takes due queues up to the first that needs a transaction, so that none is passed over forever.
 # The later scans start at `earliest`, behind the dead index entries that an old snapshot keeps.

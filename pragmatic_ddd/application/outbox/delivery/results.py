@@ -16,6 +16,13 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, Failed
 _logger = logging.getLogger(__name__)
 
 
+def report_sent(metrics: IEventMetrics, recorded: Sequence[Delivered], path: PublishPath) -> None:
+    """Count messages whose rows have been marked as sent."""
+    for delivered in recorded:
+        metrics.published(delivered.claimed.message.event_type, path)
+    report_confirmed(metrics, recorded, path)
+
+
 @attrs.define(eq=False)
 class BatchResults:
     """The results of claimed messages, each in exactly one list. ``add`` is thread-safe.
@@ -72,6 +79,16 @@ class BatchResults:
             self.dead += other.dead
             self.interrupt = self.interrupt or other.interrupt
 
+    def correct(self, delivered: Delivered) -> None:
+        """Replace a message's result with a confirmation, unless it has been written already."""
+        claimed = delivered.claimed
+        count = len(self)
+        self.untried = [one for one in self.untried if one is not claimed]
+        self.failed = [one for one in self.failed if one.claimed is not claimed]
+        self.dead = [one for one in self.dead if one.claimed is not claimed]
+        if len(self) < count:
+            self.sent.append(delivered)
+
     def write(self, store: IOutboxStore, metrics: IEventMetrics, path: PublishPath) -> None:
         """Write the results to the store with one call per list, emptying each list in turn.
 
@@ -87,9 +104,7 @@ class BatchResults:
             recorded = self._recorded(accepted, store)
             sent, self.sent = self.sent, []
             self._report_lost(accepted, sent, metrics, path)
-            for delivered in recorded:
-                metrics.published(delivered.claimed.message.event_type, path)
-            report_confirmed(metrics, recorded, path)
+            report_sent(metrics, recorded, path)
         if self.untried:
             accepted = store.release(self.untried)
             untried, self.untried = self.untried, []

@@ -336,11 +336,13 @@ class FinishedLane:
         lane: The lane, or ``None`` for early results of a lane that is still being sent.
         outcome: The results.
         all_sent: Whether every message was confirmed.
+        in_doubt: After a failure, the messages that the delivery store may have marked as sent.
     """
 
     lane: Lane | None
     outcome: BatchResults
     all_sent: bool
+    in_doubt: Sequence[ClaimedMessage] = ()
 
 
 @attrs.define(eq=False)

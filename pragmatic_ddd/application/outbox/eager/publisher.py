@@ -8,6 +8,9 @@
 Each worker sends one aggregate at a time. A single coordinator thread does the database work: it
 writes the accumulated results in bulk, and claims rows that were not claimed on insert. If
 anything fails, the rows are still in the outbox and the relay sends them.
+
+Without a broker, the send itself may mark the rows as sent; see ``ports.outbox_claim``. The worker
+then continues the lane, and the coordinator is not involved.
 """
 
 import datetime as dt
@@ -15,7 +18,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from types import TracebackType
 from typing import Self
 
@@ -29,11 +32,11 @@ from pragmatic_ddd.application.outbox.delivery.failure_classification import (
     BrokerHealth,
     ResultClassifier,
 )
-from pragmatic_ddd.application.outbox.delivery.results import BatchResults, Sender
+from pragmatic_ddd.application.outbox.delivery.results import BatchResults, Sender, report_sent
 from pragmatic_ddd.application.outbox.delivery.sending import LaneDelivery
 from pragmatic_ddd.application.outbox.delivery.slow_sends import MAX_EXTRA_THREADS, log_slow_send
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog, with_limits
-from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane
+from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane, Lane
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.threads import join_all, start_thread
@@ -41,9 +44,12 @@ from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, Pragmatic
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IGuardedStore, IOutboxStore
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim, current_claims
 from pragmatic_ddd.ports.outbox_message import (
     ClaimedMessage,
+    Delivered,
     OutboxMode,
+    OutboxStatus,
     Reservation,
     StoredMessage,
 )
@@ -313,7 +319,7 @@ class EagerWorker:
         queue: The queue shared by all of the publisher's threads.
         delivery: Sends one lane.
         health: Decides whether sending is allowed, and whether a send is a probe.
-        leave_to_relay: Called to wake the relay when the broker recovers. Never raises.
+        leave_to_relay: Wakes the relay when the broker recovers or a lane ends. Never raises.
         send_timeout: The duration after which a send is overdue.
         replace: Starts a replacement worker and returns whether it did. If so, this worker exits
             after its current lane.
@@ -341,7 +347,11 @@ class EagerWorker:
         watch = watchdog().watching(self.send_timeout.total_seconds(), self._on_slow)
         while not self._is_replaced and (run := queue.next_run(self.retire)) is not None:
             lane, claims = run
-            queue.finish(lane, self._deliver(claims, queue, watch))
+            offered = {claimed.message.message_id: OutboxClaim(claimed) for claimed in claims}
+            token = current_claims.set(offered)
+            outcome = self._deliver(claims, queue, watch)
+            current_claims.reset(token)
+            self._finish(lane, outcome, offered.values())
             # Prepared here, so that it does not delay the next send.
             self._sender, self._recorded, self._reported = Sender(), 0, None
 
@@ -361,6 +371,20 @@ class EagerWorker:
             self._end_probe(outcome)
         del outcome.sent[: self._recorded]
         return outcome
+
+    def _finish(self, lane: Lane, outcome: BatchResults, offered: Collection[OutboxClaim]) -> None:
+        if len(outcome.sent) < len(offered) or not all(claim.is_marked for claim in offered):
+            # Marking a row again is harmless, so the coordinator gets all results of the lane.
+            tried = [claim.claimed for claim in offered if claim.may_be_marked]
+            self.queue.finish(lane, outcome, in_doubt=() if outcome.is_confirmed else tried)
+            return
+        try:
+            report_sent(self.delivery.classifier.metrics, outcome.sent, PublishPath.EAGER)
+        except Exception:  # must not stop the thread
+            _logger.exception("failed to record metrics")
+        self.queue.finish_marked(lane, outcome)
+        if self.queue.take_unblocked():
+            self.leave_to_relay(0)
 
     def _on_slow(self) -> float:
         """Record the confirmations so far and let other lanes proceed. Runs in the watchdog."""
@@ -441,12 +465,25 @@ class Coordinator:
         for one in finished:
             self._unwritten.add(one.outcome)
         self._finished += finished
+        self._resolve_doubts()
         self._unwritten.write(self.store, self.metrics, PublishPath.EAGER)
         recorded, self._finished = self._finished, []
         untried = sum(len(one.outcome.untried) for one in recorded)
         if untried or any(one.outcome.failed for one in recorded):
             self.leave_to_relay(untried)
         self._release([stored for one in recorded for stored in self.queue.advance(one)])
+
+    def _resolve_doubts(self) -> None:
+        """Confirm the messages that were stored and marked as sent, although their send failed.
+
+        No retry follows such a failure, so nothing else would count them or end the outage.
+        """
+        for finished in self._finished:
+            for claimed in finished.in_doubt:
+                entry = self.store.find(claimed.message.message_id)
+                if entry is not None and entry.status is OutboxStatus.SENT:
+                    self._unwritten.correct(Delivered(claimed=claimed, receipt=STORED_RECEIPT))
+                    self.health.confirmed()
 
     def _claim(self) -> None:
         due = self.queue.due_claims(self.config.batch_size)

@@ -142,13 +142,24 @@ class EagerQueue:
                     self._for_workers.put(None)
                     return None
 
-    def finish(self, lane: Lane, outcome: BatchResults) -> None:
-        """Pass a lane and its results to the coordinator."""
+    def finish(
+        self, lane: Lane, outcome: BatchResults, in_doubt: Sequence[ClaimedMessage] = ()
+    ) -> None:
+        """Pass a lane and its results to the coordinator; see ``FinishedLane``."""
         all_sent = len(outcome.sent) == len(outcome)
+        finished = FinishedLane(lane=lane, outcome=outcome, all_sent=all_sent, in_doubt=in_doubt)
         with self._lock:
             self._sending -= 1
-            self._finished.append(FinishedLane(lane=lane, outcome=outcome, all_sent=all_sent))
+            self._finished.append(finished)
             self._for_coordinator.notify()
+
+    def finish_marked(self, lane: Lane, outcome: BatchResults) -> None:
+        """Continue a lane whose rows are already marked as sent, without the coordinator."""
+        with self._lock:
+            self._sending -= 1
+            self.advance(FinishedLane(lane=lane, outcome=outcome, all_sent=True))
+            if self._closing:  # the coordinator ends after the last send
+                self._for_coordinator.notify()
 
     def record(self, confirmed: BatchResults) -> None:
         """Pass the coordinator the confirmations of a lane that is still being sent."""

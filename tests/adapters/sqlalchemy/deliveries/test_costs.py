@@ -174,8 +174,8 @@ def test_statements_of_an_application_for_a_lone_event(engine, database):
         eventually(lambda: not rows(database, unfinished))
 
     with app:
-        # Insert the parcel and its event, store and claim, mark as sent, complete, release.
-        eventually(lambda: count_statements(engine, handle) == 6)
+        # Insert the parcel and its event, store and mark as sent, complete, release.
+        eventually(lambda: count_statements(engine, handle) == 5)
 
 
 @on_every_database

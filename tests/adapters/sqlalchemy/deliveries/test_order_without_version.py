@@ -1,6 +1,7 @@
 """Events without a version keep their commit order if each transaction locks the row."""
 
 import contextlib
+import contextvars
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -53,7 +54,8 @@ class FaultyTransport:
         publish = DurableEventManager.publish_stored
 
         def publish_stored(manager, message):
-            return self._send(message, lambda: publish(manager, message))
+            # Like a broker, it has no access to the claims, so a confirmation can get lost.
+            return self._send(message, lambda: contextvars.Context().run(publish, manager, message))
 
         def publish_runs(manager, runs):
             return [list(_until_failure(manager, run)) for run in runs]
