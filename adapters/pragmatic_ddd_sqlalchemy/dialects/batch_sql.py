@@ -166,7 +166,7 @@ class BatchSql:
         return self._statement(
             {
                 "postgresql": f"UPDATE {{table}} AS t SET {assignments('{0} = b.{0}')} "
-                f"FROM {self.source('postgresql', given)} WHERE {_joined(key)}",
+                f"FROM {self.source('postgresql', given)} WHERE {_probed(key)}",
                 "mysql": f"UPDATE {self._join('mysql', given, key)} "
                 f"SET {assignments('t.{0} = b.{0}')}",
                 "sqlite": f"UPDATE {{table}} SET {assignments('{0} = :{0}')} WHERE {_bound(key)}",
@@ -176,13 +176,13 @@ class BatchSql:
     def delete(self, *, by: str = "", row_by_row: bool = False) -> BatchStatement:
         """Delete rows by the primary key, or by its first columns.
 
-        PostgreSQL expects 100 keys in any batch, and may scan the table for them. Pass
-        ``row_by_row`` for a transaction of the application, where scans are not disabled.
+        Pass ``row_by_row`` for a transaction of the application. PostgreSQL may scan tables
+        there, and a plan that was prepared for a tiny table would scan it for each key.
         """
         key = by or self._key
         single = f"DELETE FROM {{table}} WHERE {_bound(key)}"
         source = self.source("postgresql", key)
-        joined = f"DELETE FROM {{table}} AS t USING {source} WHERE {_joined(key)}"
+        joined = f"DELETE FROM {{table}} AS t USING {source} WHERE {_probed(key)}"
         return self._statement(
             {
                 "postgresql": single if row_by_row else joined,
@@ -201,7 +201,8 @@ class BatchSql:
     def _join(self, kind: str, columns: str, by: str, index: str = "") -> str:
         """Read the batch first. Any other plan would scan or lock unrelated rows."""
         join = {"postgresql": "JOIN", "mysql": "STRAIGHT_JOIN", "sqlite": "CROSS JOIN"}[kind]
-        return f"{self.source(kind, columns)} {join} {_indexed(kind, index)} ON {_joined(by)}"
+        condition = _probed(by) if kind == "postgresql" else _joined(by)
+        return f"{self.source(kind, columns)} {join} {_indexed(kind, index)} ON {condition}"
 
     def source(self, kind: str, columns: str) -> str:
         """Return the batch as a table with the alias ``b``, for one kind of database."""
@@ -221,6 +222,17 @@ class BatchSql:
 
 def _joined(columns: str) -> str:
     return " AND ".join(f"t.{name} = b.{name}" for name in columns.split())
+
+
+def _probed(columns: str) -> str:
+    """Return a join condition with which PostgreSQL looks up each row of the batch.
+
+    The planner expects 100 rows in any batch. The NULLIF reduces that estimate to one, and ANY
+    rules out hash and merge joins, which read the whole table or index.
+    """
+    first, *others = columns.split()
+    conditions = [f"t.{first} = ANY (ARRAY[b.{first}])", f"NULLIF(b.{first}, b.{first}) IS NULL"]
+    return " AND ".join(conditions + [_joined(name) for name in others])
 
 
 def _bound(columns: str) -> str:

@@ -3,6 +3,11 @@
 Times use ``clock_timestamp()``. ``now()`` is the start of the transaction, which can precede that
 of the transaction whose lock it waited for. In a subquery, ``clock_timestamp()`` is evaluated once,
 which allows a range scan of the partial index on the due time.
+
+The planner expects 100 rows in any JSON batch, and would rather scan several thousand rows than
+look these up. ``NULLIF(x, x) IS NULL`` is always true, but reduces that estimate to one row. Other
+conditions on the rows of a batch are wrapped in CASE, so that they match no partial index: if that
+index was empty at the last ANALYZE, the planner would read all of it.
 """
 
 from collections.abc import Sequence
@@ -29,17 +34,23 @@ from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
     "mark": f"TIMESTAMPTZ '{UNCONFIRMED_AT.date()} UTC'",
-    "parked": """{aggregates}
-JOIN {outbox} AS o ON o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
-WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > clock_timestamp()""",
+    "parked_of_b": """SELECT o.id FROM {unsent_of_b}
+    AND CASE WHEN {waits} AND o.due_at > clock_timestamp() THEN true ELSE false END""",
+    # For a LATERAL subquery with a lock or a limit. A join could read every unsent row.
+    "unsent_of_b": """{outbox} AS o
+    WHERE o.aggregate_type = ANY (ARRAY[b.aggregate_type]) AND o.aggregate_id = b.aggregate_id
+        AND o.status NOT IN ('SENT', 'SKIPPED')""",
+    "in_index_order": "ORDER BY o.aggregate_type, o.aggregate_id, o.id",
+    "few_aggregates": "NULLIF(b.aggregate_id, b.aggregate_id) IS NULL",
+    "few_ids": "NULLIF(b.id, b.id) IS NULL",
     "aggregates": """json_to_recordset(CAST(:batch AS json))
     AS b (aggregate_type text, aggregate_id text)""",
-    "ids": "SELECT CAST(value AS bigint) FROM json_array_elements_text(CAST(:batch AS json))",
-    "texts": "SELECT value FROM json_array_elements_text(CAST(:batch AS json))",
+    "ids": "SELECT CAST(value AS bigint) FROM ({texts}) AS b",
+    "texts": """SELECT value FROM json_array_elements_text(CAST(:batch AS json))
+    WHERE NULLIF(value, value) IS NULL""",
+    "still_waits": "CASE WHEN {waits} THEN true ELSE false END",
     "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
-    # An expression, so that it matches no partial index. With stale statistics, the planner would
-    # search the whole index on blocking rows for each id, instead of using the primary key.
-    "is_open": "o.status || '' IN ('PENDING', 'PROCESSING')",
+    "is_open": "CASE WHEN o.status IN ('PENDING', 'PROCESSING') THEN true ELSE false END",
     # The one-second tolerance separates a clock step from the delay between two clock readings.
     "ahead": """(o.claimed_at > clock_timestamp() + interval '1 second'
     OR (o.claim_token IS NULL AND o.failures = 0
@@ -85,24 +96,26 @@ FOR UPDATE OF o SKIP LOCKED
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, false AS expired, false AS tried,
     0 AS payload_bytes
 FROM {outbox} AS o
-WHERE o.id = ANY (ARRAY({ids})) AND {waits}
+WHERE o.id IN ({ids}) AND {still_waits}
 ORDER BY o.id
 FOR UPDATE OF o SKIP LOCKED
 """,
-    unclaimed="SELECT o.id FROM {outbox} AS o WHERE o.id = ANY (ARRAY({ids})) AND {waits}",
+    unclaimed="SELECT o.id FROM {outbox} AS o WHERE o.id IN ({ids}) AND {still_waits}",
     lock_stragglers="""
-SELECT o.id, a.due_at
+SELECT o.id, b.due_at
 FROM json_to_recordset(CAST(:aggregates AS json))
-    AS a (aggregate_type text, aggregate_id text, top bigint, due_at timestamptz)
-JOIN {outbox} AS o ON o.aggregate_type = a.aggregate_type AND o.aggregate_id = a.aggregate_id
-WHERE o.status NOT IN ('SENT', 'SKIPPED') AND o.id < a.top AND {waits} AND o.due_at > a.due_at
+    AS b (aggregate_type text, aggregate_id text, top bigint, due_at timestamptz),
+LATERAL (
+    SELECT o.id FROM {unsent_of_b} AND o.id < b.top AND {still_waits} AND o.due_at > b.due_at
+    {in_index_order} LIMIT :limit FOR UPDATE OF o SKIP LOCKED
+) AS o
+WHERE {few_aggregates}
 ORDER BY o.id LIMIT :limit
-FOR UPDATE OF o SKIP LOCKED
 """,
     move_due="""
 UPDATE {outbox} AS o SET due_at = b.due_at
 FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, due_at timestamptz)
-WHERE o.id = b.id
+WHERE o.id = b.id AND {few_ids}
 """,
     mark_sent="""
 UPDATE {outbox} AS o
@@ -110,18 +123,18 @@ SET status = 'SENT', sent_at = COALESCE(o.sent_at, clock_timestamp()), last_erro
     receipt = CASE WHEN o.status = 'SENT' THEN o.receipt ELSE b.receipt END
 FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text, receipt text)
 WHERE o.id = b.id AND o.claim_token = b.claim_token
-    AND o.status IN ('PENDING', 'PROCESSING', 'SENT')
+    AND o.status IN ('PENDING', 'PROCESSING', 'SENT') AND {few_ids}
 """,
     release="""
 UPDATE {outbox} AS o
 SET status = 'PENDING', claim_token = NULL, due_at = LEAST(o.created_at, clock_timestamp())
 FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text)
-WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open} AND {few_ids}
 """,
     count_attempt="""
 UPDATE {outbox} AS o SET attempts = o.attempts + 1
 FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text)
-WHERE {is_open} AND o.id = b.id AND o.claim_token = b.claim_token
+WHERE {is_open} AND o.id = b.id AND o.claim_token = b.claim_token AND {few_ids}
 """,
     retry_later="""
 UPDATE {outbox} AS o
@@ -130,7 +143,7 @@ SET status = 'PENDING', claim_token = NULL, attempts = o.attempts + b.counted,
     due_at = clock_timestamp() + make_interval(secs => LEAST(b.retry_in, CAST(:horizon AS float)))
 FROM json_to_recordset(CAST(:batch AS json))
     AS b (id bigint, claim_token text, error text, counted integer, retry_in float)
-WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open} AND {few_ids}
 """,
     mark_failed="""
 UPDATE {outbox} AS o
@@ -138,7 +151,7 @@ SET status = 'FAILED', claim_token = NULL, attempts = o.attempts + b.counted,
     failures = o.failures + 1, last_error = b.error
 FROM json_to_recordset(CAST(:batch AS json))
     AS b (id bigint, claim_token text, error text, counted integer)
-WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open} AND {few_ids}
 """,
     # Both CTEs are evaluated once, regardless of the planner's estimate of the table size.
     lock_blocked="""
@@ -162,16 +175,16 @@ WHERE o.id = ANY (ARRAY(SELECT stuck.id FROM stuck)) AND {waits}
 FOR UPDATE OF o SKIP LOCKED
 """,
     lock_blockers="""
-SELECT f.id, f.aggregate_type, f.aggregate_id
-FROM {aggregates}
-JOIN {outbox} AS f ON f.aggregate_type = b.aggregate_type AND f.aggregate_id = b.aggregate_id
-WHERE f.status NOT IN ('SENT', 'SKIPPED')
-    AND (f.status <> 'PENDING' OR f.failures > 0 OR f.claim_token IS NOT NULL)
-    AND f.status = 'FAILED'
-FOR SHARE OF f SKIP LOCKED
+SELECT o.* FROM {aggregates}, LATERAL (
+    SELECT o.id, o.aggregate_type, o.aggregate_id FROM {unsent_of_b}
+        AND (o.status <> 'PENDING' OR o.failures > 0 OR o.claim_token IS NOT NULL)
+        AND CASE WHEN o.status = 'FAILED' THEN true ELSE false END
+    FOR SHARE OF o SKIP LOCKED
+) AS o
+WHERE {few_aggregates}
 """,
     park="""
-UPDATE {outbox} AS o SET due_at = {parked_until} WHERE o.id = ANY (ARRAY({ids}))
+UPDATE {outbox} AS o SET due_at = {parked_until} WHERE o.id IN ({ids})
 """,
     find_reschedulable="""
 SELECT (
@@ -217,7 +230,7 @@ SET due_at = CASE WHEN o.claim_token IS NULL THEN LEAST(o.created_at, clock_time
             o.due_at - o.claimed_at, make_interval(secs => CAST(:horizon AS float))) END,
     claimed_at = CASE WHEN o.claim_token IS NOT NULL THEN clock_timestamp() END,
     created_at = LEAST(o.created_at, clock_timestamp())
-WHERE o.id = ANY (ARRAY({ids}))
+WHERE o.id IN ({ids})
 """,
     next_due="""
 SELECT EXTRACT(EPOCH FROM o.due_at - clock_timestamp()) AS seconds FROM {outbox} AS o
@@ -241,9 +254,8 @@ ORDER BY o.id LIMIT :limit
     find="SELECT {entry_columns} FROM {outbox} AS o WHERE o.message_id = :message_id",
     lock_dead_letters="""
 SELECT o.id, o.aggregate_type, o.aggregate_id FROM {outbox} AS o
-WHERE o.message_id = ANY (ARRAY({texts}))
-    AND (o.status = 'FAILED'
-        OR (CAST(:also_skipped AS boolean) AND o.status = 'SKIPPED' AND o.headers <> :erased))
+WHERE o.message_id IN ({texts}) AND CASE WHEN o.status = 'FAILED' THEN true
+    ELSE CAST(:also_skipped AS boolean) AND o.status = 'SKIPPED' AND o.headers <> :erased END
 ORDER BY o.id
 FOR UPDATE OF o
 """,
@@ -251,21 +263,25 @@ FOR UPDATE OF o
 UPDATE {outbox} AS o
 SET status = 'PENDING', attempts = 0, failures = 0, claim_token = NULL, sent_at = NULL,
     due_at = LEAST(o.created_at, clock_timestamp())
-WHERE o.id = ANY (ARRAY({ids}))
+WHERE o.id IN ({ids})
 """,
     skip="""
 UPDATE {outbox} AS o
 SET status = 'SKIPPED', sent_at = clock_timestamp(),
     last_error = left(CAST(:note AS text) || COALESCE(' | ' || o.last_error, ''), :length)
-WHERE o.id = ANY (ARRAY({ids}))
+WHERE o.id IN ({ids})
 """,
     lock_parked="""
-SELECT o.id FROM {parked} FOR UPDATE OF o SKIP LOCKED
+SELECT o.id FROM {aggregates}, LATERAL ({parked_of_b} FOR UPDATE OF o SKIP LOCKED) AS o
+WHERE {few_aggregates}
 """,
-    find_parked="SELECT o.id FROM {parked} LIMIT 1",
+    find_parked="""
+SELECT o.id FROM {aggregates}, LATERAL ({parked_of_b} {in_index_order} LIMIT 1) AS o
+WHERE {few_aggregates} LIMIT 1
+""",
     wake="""
 UPDATE {outbox} AS o SET due_at = LEAST(o.created_at, clock_timestamp())
-WHERE o.id = ANY (ARRAY({ids}))
+WHERE o.id IN ({ids})
 """,
     # Without the CASE, statistics from before any row was sent would lead to a table scan.
     lock_purgeable="""
@@ -275,7 +291,7 @@ WHERE o.sent_at <= (SELECT clock_timestamp() - make_interval(secs => CAST(:older
 ORDER BY o.sent_at LIMIT :limit
 FOR UPDATE OF o SKIP LOCKED
 """,
-    delete="DELETE FROM {outbox} AS o WHERE o.id = ANY (ARRAY({ids}))",
+    delete="DELETE FROM {outbox} AS o WHERE o.id IN ({ids})",
 )
 
 # Until the next vacuum, every sent row leaves dead entries in the indexes on due and on blocking
@@ -288,7 +304,7 @@ SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, false AS expired, o.att
 FROM {outbox} AS o
 WHERE (o.due_at, o.id) >= ((SELECT CAST(CAST(:due_from AS text) AS timestamptz)), 0)
     AND o.due_at <= (SELECT clock_timestamp()) AND o.status IN ('PENDING', 'PROCESSING')
-    AND CASE WHEN {waits} THEN true ELSE false END
+    AND {still_waits}
 ORDER BY o.due_at, o.id LIMIT :limit
 FOR UPDATE OF o SKIP LOCKED
 """
@@ -404,14 +420,13 @@ _DEAD_LETTER = """
 WITH failed AS (
     {mark_failed} RETURNING o.id, o.aggregate_type, o.aggregate_id
 ), tail AS MATERIALIZED (
-    SELECT o.id FROM failed AS f
-    JOIN {outbox} AS o ON o.aggregate_type = f.aggregate_type
-        AND o.aggregate_id = f.aggregate_id AND o.id > f.id
-    WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits}
-    FOR UPDATE OF o SKIP LOCKED
+    SELECT o.id FROM failed AS b, LATERAL (
+        SELECT o.id FROM {unsent_of_b} AND o.id > b.id AND {still_waits}
+        FOR UPDATE OF o SKIP LOCKED
+    ) AS o
 ), parked AS (
     UPDATE {outbox} AS o SET due_at = {parked_until}
-    WHERE o.id = ANY (ARRAY(SELECT tail.id FROM tail))
+    WHERE o.id IN (SELECT b.id FROM tail AS b WHERE {few_ids})
 )
 SELECT count(*) FROM failed
 """
