@@ -177,11 +177,16 @@ class Durable(Service):
     """``Application(durable=True)`` with its default settings."""
 
     order_class = Order
+    event_class: type[DomainEvent] = Changed
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
         self.app = Application(
-            self.engine, metadata=Base.metadata, events=[Changed], durable=True, **setup.arguments
+            self.engine,
+            metadata=Base.metadata,
+            events=[self.event_class],
+            durable=True,
+            **setup.arguments,
         )
         self.sessions = self.app.session
         for subscriber in range(setup.subscribers):
@@ -212,6 +217,7 @@ class DurableJobs(Durable):
 
     is_ordered = False
     order_class = PlainOrder
+    event_class = AddEffect
 
     def change_order(self, session: orm.Session, number: int) -> None:
         super().change_order(session, number)
