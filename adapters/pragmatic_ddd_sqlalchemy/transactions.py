@@ -1,10 +1,11 @@
 """Transactions on an engine: per-thread ones for the application, short ones for the store."""
 
+import logging
 import random
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -12,6 +13,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.connections import mysql_sessions
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     READ_ONLY,
     check_engine,
@@ -24,13 +26,13 @@ from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
 from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, limits_of
 from pragmatic_ddd_sqlalchemy.connections.local_settings import relies_on_transactions
+from pragmatic_ddd_sqlalchemy.connections.mysql_sessions import MySqlSession
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
 from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect
 from pragmatic_ddd_sqlalchemy.dialects.dialect import server_problem
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.errors import (
     is_commit_outcome_unknown,
     is_conflict,
@@ -42,6 +44,8 @@ from pragmatic_ddd_sqlalchemy.errors import (
 
 T = TypeVar("T")
 _Begin = Callable[[sa.Connection], AbstractContextManager[object]]
+
+_logger = logging.getLogger(__name__)
 
 _MAX_ATTEMPTS = 8
 _BASE_BACKOFF_SECONDS = 0.002
@@ -55,6 +59,10 @@ _UNKNOWN_PREPARED_STATEMENT = "26000"
 
 class _TransactionRequiredError(Exception):
     """The connection would run a statement with other settings without a transaction."""
+
+
+class _UnverifiedSessionError(Exception):
+    """The settings of a MySQL connection have not survived a checkout, or not yet."""
 
 
 @attrs.define
@@ -186,10 +194,22 @@ class StoreTransactions:
     )
     _requires_transactions: threading.Event = attrs.field(factory=threading.Event, init=False)
     _has_checked_listeners: threading.Event = attrs.field(factory=threading.Event, init=False)
+    _can_keep_settings: bool = attrs.field(init=False)
+
+    @_can_keep_settings.default
+    def _has_lasting_mysql_connections(self) -> bool:
+        """They must outlive a call, and never reach the application."""
+        return (
+            self.engine.dialect.driver in mysql_sessions.DRIVERS
+            and self.pool.is_separate
+            and isinstance(self.engine.pool, sa.QueuePool)
+        )
 
     def __attrs_post_init__(self) -> None:
         enable_failover(self.engine)
         enable_safe_reset(self.engine)
+        if self._can_keep_settings:
+            mysql_sessions.skip_empty_endings(self.engine.dialect)
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work``, commit, and return its result.
@@ -201,18 +221,18 @@ class StoreTransactions:
         with translated(table=self.table):
             for attempt in range(1, _MAX_ATTEMPTS):
                 try:
-                    return self._once(work, {}, self.dialect.opening, self.begin_write)
+                    return self._once(work, is_write=True)
                 except DBAPIError as error:
                     if not is_conflict(error) and not is_read_only(error):
                         raise
                 back_off(attempt)
-            return self._once(work, {}, self.dialect.opening, self.begin_write)
+            return self._once(work, is_write=True)
 
     @property
     def can_autocommit(self) -> bool:
         """Whether a statement behaves the same without BEGIN and COMMIT, as far as is known."""
         return (
-            self.engine.dialect.driver in _AUTOCOMMIT_DRIVERS
+            (self.engine.dialect.driver in _AUTOCOMMIT_DRIVERS or self._can_keep_settings)
             and not self.engine.get_execution_options().get("postgresql_readonly")
             and not self._requires_transactions.is_set()
         )
@@ -235,16 +255,12 @@ class StoreTransactions:
         def autocommit(engine: sa.Engine) -> T:
             with self._connections.connect(engine) as connection:
                 self._check_server(connection)
-                self._check_not_autocommit(connection)
-                if self._has_checked_listeners.is_set():
-                    set_isolation_level(connection, "AUTOCOMMIT")
-                elif relies_on_transactions(connection, self.table):
-                    raise _TransactionRequiredError
-                else:
-                    self._has_checked_listeners.set()
+                session = self._prepare(connection)
+                if session is None:
+                    self._switch_to_autocommit(connection)
+                elif not session.is_reliable:
+                    raise _UnverifiedSessionError
                 check_character_set(connection)
-                if limits_of(connection).autocommit_isolation != self.dialect.isolation_level:
-                    raise _TransactionRequiredError
                 result = work(connection)
                 connection.commit()  # sends nothing, but listeners must not see a rollback
                 return result
@@ -253,6 +269,8 @@ class StoreTransactions:
             with translated(table=self.table):
                 try:
                     return self.pool.run(autocommit)
+                except _UnverifiedSessionError:
+                    pass  # only for this call
                 except _TransactionRequiredError:
                     self._requires_transactions.set()
                 except DBAPIError as error:
@@ -265,35 +283,75 @@ class StoreTransactions:
     def read(self, work: Callable[[sa.Connection], T]) -> T:
         """Run read-only ``work`` and return its result.
 
+        Its statements may not share a snapshot.
+
         Raises:
             OutboxStoreError: The database failed.
         """
         with translated(table=self.table):
-            return self._once(work, READ_ONLY)  # one statement: any isolation level works
+            return self._once(work, is_write=False)
 
-    def _once(
-        self,
-        work: Callable[[sa.Connection], T],
-        options: Mapping[str, Any],
-        opening: Sequence[Sql] = (),
-        begin: _Begin = sa.Connection.begin,
-    ) -> T:
+    def _once(self, work: Callable[[sa.Connection], T], *, is_write: bool) -> T:
         def transaction(engine: sa.Engine) -> T:
             with self._connections.connect(engine) as connection:
                 self._check_server(connection)
-                self._check_not_autocommit(connection)
-                connection.execution_options(**options)
+                session = self._prepare(connection)
+                if not is_write:
+                    connection.execution_options(**READ_ONLY)
                 if self.dialect.isolation_level is not None:
                     set_isolation_level(connection, self.dialect.isolation_level)
-                with begin(connection):
+                with self.begin_write(connection) if is_write else connection.begin():
                     check_character_set(connection)
                     if not reads_only(connection):
                         take_write_lock(connection, self.table)
-                    for statement in opening:
-                        statement.execute(connection)
+                    if is_write:
+                        self._open(connection, session)
                     return work(connection)
 
         return self.pool.run(transaction)
+
+    def _prepare(self, connection: sa.Connection) -> MySqlSession | None:
+        """Check a connection that was just checked out, and return its lasting settings, if any."""
+        session = mysql_sessions.session_of(connection) if self._can_keep_settings else None
+        if session is not None:
+            mysql_sessions.verify(connection, session)
+        else:
+            self._check_not_autocommit(connection)
+            if not self._can_keep_settings or self._requires_transactions.is_set():
+                return None
+            session = mysql_sessions.set_up(connection)
+        session.note_call()
+        if session.is_reliable is False and not self._requires_transactions.is_set():
+            self._requires_transactions.set()
+            _logger.info(
+                "a listener, an execution option or a proxy changes the session settings of %s, "
+                "so the store repeats them in each transaction",
+                displayed_url(self.engine),
+            )
+        return session
+
+    def _open(self, connection: sa.Connection, session: MySqlSession | None) -> None:
+        """Send the first statements of a write."""
+        if session is not None:
+            session.has_begun = True
+            if session.is_reliable:
+                connection.exec_driver_sql("START TRANSACTION")
+                return
+        for statement in self.dialect.opening:
+            statement.execute(connection)
+
+    def _switch_to_autocommit(self, connection: sa.Connection) -> None:
+        """Do so on PostgreSQL, until the connection returns to its pool."""
+        if connection.dialect.driver not in _AUTOCOMMIT_DRIVERS:
+            raise _TransactionRequiredError
+        if self._has_checked_listeners.is_set():
+            set_isolation_level(connection, "AUTOCOMMIT")
+        elif relies_on_transactions(connection, self.table):
+            raise _TransactionRequiredError
+        else:
+            self._has_checked_listeners.set()
+        if limits_of(connection).autocommit_isolation != self.dialect.isolation_level:
+            raise _TransactionRequiredError
 
     def _check_server(self, connection: sa.Connection) -> None:
         if problem := server_problem(self.dialect, connection):

@@ -7,6 +7,7 @@ concurrent caller therefore borrows its own copy of the engine, whose pool holds
 
 import asyncio
 import contextlib
+import functools
 import math
 import sys
 import threading
@@ -22,6 +23,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.util import await_only
 
 from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
+from pragmatic_ddd_sqlalchemy.connections.mysql_sessions import DRIVERS, is_expiring
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, with_new_pool
 
 # Polls with similar intervals coincide, which would keep a connection open for each of them. In a
@@ -35,6 +37,7 @@ _TURN_CHECKS = 50
 @attrs.define(eq=False)
 class _EngineCopy:
     engine: sa.Engine
+    entries: WeakSet[ConnectionPoolEntry] = attrs.Factory(WeakSet)
     borrowers: int = 0
     borrowed_at: float = 0.0
     returned_at: float = 0.0
@@ -42,7 +45,13 @@ class _EngineCopy:
     def is_spare(self, unused_since: float) -> bool:
         pool = self.engine.pool
         has_several = isinstance(pool, sa.QueuePool) and pool.checkedin() > 1
-        return not self.borrowers and (has_several or self.returned_at <= unused_since)
+        is_unused = self.returned_at <= unused_since or any(map(is_expiring, self.entries))
+        return not self.borrowers and (has_several or is_unused)
+
+    def replace_expiring(self) -> None:
+        """Have the pool reconnect before it pings such a connection or passes it to a listener."""
+        for entry in filter(is_expiring, self.entries):
+            entry.invalidate(soft=True)
 
 
 class ShrinkingPool:
@@ -58,7 +67,6 @@ class ShrinkingPool:
         semaphore = asyncio.Semaphore if engine.dialect.is_async else threading.Semaphore
         self._slots = semaphore(self._capacity)
         self._copies: list[_EngineCopy] = []
-        self._entries: WeakSet[ConnectionPoolEntry] = WeakSet()
         self._call_times = deque([-math.inf], maxlen=_QUIET_CALLS)
         self._has_connected = False
         self._lock = threading.RLock()  # a signal handler may call the store
@@ -120,6 +128,8 @@ class ShrinkingPool:
                     copy = self._free_copy() or self._add_copy()
                     copy.borrowers += 1
                     copy.borrowed_at = time.monotonic()
+                    if self._engine.dialect.driver in DRIVERS:
+                        copy.replace_expiring()
                     return copy
             checks_left -= 1
             sleep(_TURN_SECONDS / _TURN_CHECKS)
@@ -138,14 +148,18 @@ class ShrinkingPool:
 
     def _add_copy(self) -> _EngineCopy:
         copy = _EngineCopy(with_new_pool(self._engine))
-        sa.event.listen(copy.engine.pool, "connect", self._on_connect)
+        sa.event.listen(
+            copy.engine.pool, "connect", functools.partial(self._on_connect, copy.entries)
+        )
         sa.event.listen(copy.engine.pool, "invalidate", self._on_invalidate)
         self._copies.append(copy)
         return copy
 
-    def _on_connect(self, _connection: object, entry: ConnectionPoolEntry) -> None:
+    def _on_connect(
+        self, entries: WeakSet[ConnectionPoolEntry], _connection: object, entry: ConnectionPoolEntry
+    ) -> None:
         with self._lock:
-            self._entries.add(entry)
+            entries.add(entry)
             self._has_connected = True
 
     def _on_invalidate(
@@ -153,7 +167,7 @@ class ShrinkingPool:
     ) -> None:
         """Replace the other connections at their next use, so that an outage fails one call."""
         with self._lock:
-            others = [entry for entry in self._entries if entry is not lost]
+            others = [entry for copy in self._copies for entry in copy.entries if entry is not lost]
         for entry in others:
             entry.invalidate(soft=True)
 

@@ -27,6 +27,7 @@ from sqlalchemy.util import greenlet_spawn
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.threads import IDLE_SECONDS, WakeUp, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
+from pragmatic_ddd_sqlalchemy.connections import mysql_sessions
 from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     application_loop_of,
     callback_loop,
@@ -43,6 +44,8 @@ T = TypeVar("T")
 _logger = logging.getLogger(__name__)
 
 _CHECKS_PER_IDLE_PERIOD = 6
+# Often enough to close a connection before its wait_timeout, which MariaDB would log as an abort.
+_MYSQL_CHECK_SECONDS = 1.0
 _JOIN_SECONDS = 5.0
 
 
@@ -159,7 +162,10 @@ class StorePool:
                 self._stop_cleaner = WakeUp()
                 # Weak, so that a store that is never closed can still be garbage collected.
                 step = weakref.WeakMethod(self._close_spare)
-                clean = functools.partial(_repeat, step, self._stop_cleaner)
+                seconds = IDLE_SECONDS / _CHECKS_PER_IDLE_PERIOD
+                if self.engine.dialect.driver in mysql_sessions.DRIVERS:
+                    seconds = min(seconds, _MYSQL_CHECK_SECONDS)
+                clean = functools.partial(_repeat, step, self._stop_cleaner, seconds)
                 self._cleaner = start_thread("outbox-pool-cleaner", clean)
 
     def _close_spare(self) -> bool:
@@ -202,8 +208,8 @@ class StorePool:
         self._lock = threading.RLock()
 
 
-def _repeat(step: weakref.WeakMethod[Callable[[], bool]], stop: WakeUp) -> None:
-    while not stop.sleep(IDLE_SECONDS / _CHECKS_PER_IDLE_PERIOD):
+def _repeat(step: weakref.WeakMethod[Callable[[], bool]], stop: WakeUp, seconds: float) -> None:
+    while not stop.sleep(seconds):
         method = step()
         if method is None or not method():
             return

@@ -66,7 +66,10 @@ _MYSQL_MARKER = (
 )
 # KILL ends MariaDB's wait for a semi-synchronous replica. A retry would then find rows that only
 # the primary has, and acknowledge their events. A commit releases its locks by itself.
-_MYSQL_IS_NOT_COMMITTING = "NOT (UPPER(LEFT(info, 6)) <=> 'COMMIT')"
+# A statement in autocommit is recognized by its state.
+_MYSQL_IS_NOT_COMMITTING = (
+    "NOT (UPPER(LEFT(info, 6)) <=> 'COMMIT' OR COALESCE(state, '') RLIKE 'semi-sync|[Cc]ommit')"
+)
 _POSTGRESQL_WAITS_FOR_STANDBY = "wait_event = 'SyncRep'"
 # Whether a session is executing a statement. Without an id: whether any session of this user has
 # been executing one for a while.

@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime as dt
+import functools
 import math
 import threading
 import time
@@ -9,10 +10,10 @@ from collections.abc import Callable
 from typing import Protocol, TypeVar
 
 import sqlalchemy as sa
-from sqlalchemy.exc import SQLAlchemyError
 
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
+from pragmatic_ddd_sqlalchemy.connections.suspension import begin_on_mysql
 from pragmatic_ddd_sqlalchemy.connections.timeouts import suspension_limit, terminate_suspended
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
@@ -68,10 +69,17 @@ class DeliveryTransactions:
     def __init__(self, engine: sa.Engine, tables: DurableTables, lease: dt.timedelta) -> None:
         dialect = outbox_dialect(outbox_message, engine.dialect)
         self.has_writing_ctes = engine.dialect.name == "postgresql"
-        pool = StorePool(engine, is_separate=True)
-        self._inner = StoreTransactions(engine, dialect, tables.deliveries, pool)
         self._timeout = _timeout(lease)
         self._idle_seconds = _idle_seconds(lease)
+        is_mysql = engine.dialect.name in ("mysql", "mariadb")
+        begin_limited = functools.partial(begin_on_mysql, seconds=self._idle_seconds)
+        self._inner = StoreTransactions(
+            engine,
+            dialect,
+            tables.deliveries,
+            StorePool(engine, is_separate=True),
+            begin_write=begin_limited if is_mysql else sa.Connection.begin,
+        )
         settings = dict.fromkeys(_DISABLED, "off")
         settings["idle_in_transaction_session_timeout"] = f"{self._idle_seconds}s"
         calls = (f"set_config('{name}', '{value}', true)" for name, value in settings.items())
@@ -114,14 +122,4 @@ class DeliveryTransactions:
                 self._terminate_at = now + self._idle_seconds / 2
                 terminate_suspended(connection)
             connection.exec_driver_sql(self._postgresql_opening)
-        if connection.dialect.name in ("postgresql", "sqlite"):
-            return work(connection)
-        # MySQL has only a limit for the session, which must last until the locks are released.
-        connection.exec_driver_sql(f"SET SESSION wait_timeout = {self._idle_seconds}")
-        try:
-            result = work(connection)
-            connection.exec_driver_sql("COMMIT")
-        finally:
-            with contextlib.suppress(SQLAlchemyError):  # the connection is lost
-                connection.exec_driver_sql("SET SESSION wait_timeout = DEFAULT")
-        return result
+        return work(connection)

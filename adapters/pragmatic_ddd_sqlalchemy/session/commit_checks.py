@@ -57,6 +57,8 @@ _MYSQL_COMMIT = re.compile(
 # the copies made by Engine.execution_options() share it.
 _outboxes: "WeakKeyDictionary[sa.Dialect, tuple[object, bool]]" = WeakKeyDictionary()
 
+_GUARDED = "_pragmatic_ddd_guards_commits"
+
 # Keys in the info of a pooled connection, which outlives transactions.
 _PARTICIPANTS_KEY = "pragmatic_ddd.participants"
 _CHECKS_KEY = "pragmatic_ddd.checked"  # a weak reference to a key of _checks
@@ -225,7 +227,8 @@ def _run_checks(connection: PoolProxiedConnection) -> None:
 
 def _guard(dialect: sa.Dialect) -> None:
     """Install the commit checks on all engines that share this dialect. Idempotent."""
-    if not isinstance(dialect.do_commit, _GuardedCommit):
+    if _GUARDED not in vars(dialect):  # a store may have wrapped do_commit since
+        vars(dialect)[_GUARDED] = True
         watch_errors(dialect)
         sa.event.listen(dialect, "do_execute", _check_statement)
         guarded = _GuardedCommit(dialect, dialect.do_commit)

@@ -5,6 +5,7 @@ commits without waiting, which leaves its rows as a terminated commit does: visi
 """
 
 import datetime as dt
+import functools
 import logging
 import secrets
 from concurrent.futures import ThreadPoolExecutor
@@ -236,14 +237,23 @@ def test_doctor_and_the_log_name_a_missing_standby(unreplicated, replicated, mon
 
 
 @pytest.mark.service("mariadb")
-def test_a_timeout_does_not_end_the_wait_of_a_mariadb_commit(tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize("ending", ["COMMIT", "autocommit"])
+def test_a_timeout_does_not_end_the_wait_of_a_mariadb_commit(tmp_path, monkeypatch, caplog, ending):
     """KILL would make the commit visible, although no replica has it."""
-    waiting = sa.text("SELECT command FROM information_schema.processlist WHERE info = 'COMMIT'")
+    waiting = sa.text(
+        "SELECT command FROM information_schema.processlist WHERE INSTR(state, 'semi-sync')"
+    )
     with disposable("mariadb-cdc", tmp_path / "primary") as server:
         url = sa.make_url(server.url).set(drivername="mysql+pymysql")
         engine = sa.create_engine(url, poolclass=sa.NullPool)
-        store = SqlAlchemyOutboxStore(engine)
+        store = SqlAlchemyOutboxStore(sa.create_engine(url), separate_pool=True)
         store.table.create(engine)
+        SqlAlchemyOutboxStore(engine).store([a_message()])
+        store.backlog()  # the first call on a connection always has a transaction
+        transactions = store._store_transactions
+        run = transactions.write
+        if ending == "autocommit":
+            run = functools.partial(transactions.single, otherwise=pytest.fail)
         root = sa.create_engine(url.set(username="root", password=""), poolclass=sa.NullPool)
         with root.connect() as admin:
             admin.exec_driver_sql(
@@ -259,7 +269,7 @@ def test_a_timeout_does_not_end_the_wait_of_a_mariadb_commit(tmp_path, monkeypat
         def store_until_interrupted():
             with store_call(dt.timedelta(minutes=1)):
                 calls.append(current_store_call.get())
-                store.update_inbox(lambda connection: store.store_in(connection, [a_message()]))
+                run(lambda connection: connection.execute(sa.delete(store.table)))
 
         calls = []
         with ThreadPoolExecutor(1) as thread:
@@ -270,7 +280,8 @@ def test_a_timeout_does_not_end_the_wait_of_a_mariadb_commit(tmp_path, monkeypat
                 storing.result()
 
         assert commands() == ["Query"]
-        assert store.backlog().pending == 0
+        assert store.backlog().pending == 1
         assert "a synchronous replica may be missing" in caplog.text
         monkeypatch.setattr(server_checks, "_REPLICA_WAIT_SECONDS", 0)
         assert "for a synchronous replica" in transaction_findings(store)
+        store.close()

@@ -38,7 +38,7 @@ def proxied(new_engine):
 
     @sa.event.listens_for(engine, "before_cursor_execute", retval=True, named=True)
     def drop_level(statement, parameters, **_):
-        return "DO 0" if statement.startswith("SET TRANSACTION") else statement, parameters
+        return "DO 0" if "TRANSACTION ISOLATION LEVEL" in statement else statement, parameters
 
     return engine
 
