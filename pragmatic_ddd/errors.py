@@ -59,7 +59,7 @@ port. The relay reads the ``retryable`` class attribute to decide whether to ret
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import ClassVar
+from typing import ClassVar, Self
 
 from pragmatic_ddd import _moved_modules
 
@@ -124,6 +124,26 @@ class PragmaticError(Exception):
     """
 
     retryable: ClassVar[bool] = False
+
+
+class HasFix:
+    """Lets an error name the advice in its message, so that no caller has to parse the message.
+
+    Attributes:
+        fix: The end of the message, which says what to do, if the error names it.
+        command_line_fix: What the command line says instead, if ``fix`` names Python code.
+
+    :meta private:
+    """
+
+    fix: str | None = None
+    command_line_fix: str | None = None
+
+    def with_fix(self, fix: str, *, command_line: str | None = None) -> Self:
+        """Set the attributes, and return this error. Its message stays the same."""
+        self.fix = fix
+        self.command_line_fix = command_line
+        return self
 
 
 class DomainError(PragmaticError):
@@ -325,7 +345,7 @@ class ReconciliationError(PragmaticError):
         )
 
 
-class ConfigurationError(PragmaticError):
+class ConfigurationError(PragmaticError, HasFix):
     """Settings are invalid or components are incompatible. Nothing was created.
 
     Attributes:
@@ -340,7 +360,7 @@ class ConfigurationError(PragmaticError):
         return "; ".join(self.problems)
 
 
-class SubscriptionError(PragmaticError):
+class SubscriptionError(PragmaticError, HasFix):
     """A subscription is invalid. Nothing was registered, started or called.
 
     Raised at registration for a duplicate code or a dependency cycle, at startup for a missing
@@ -352,7 +372,7 @@ class SagaCorrelationError(PragmaticError):
     """An event has an invalid correlation key or no saga instance, and is dead-lettered."""
 
 
-class UnfinishedWorkError(PragmaticError):
+class UnfinishedWorkError(PragmaticError, HasFix):
     """An aggregate cannot be erased yet, because it has unsent or unhandled events, or timers."""
 
     retryable: ClassVar[bool] = True
@@ -523,7 +543,7 @@ class IdSequenceExhaustedError(IdAllocationError):
     retryable: ClassVar[bool] = False
 
 
-class OutboxStoreError(InfrastructureError):
+class OutboxStoreError(InfrastructureError, HasFix):
     """A database operation failed. Each port method documents the resulting state."""
 
     retryable: ClassVar[bool] = True
@@ -599,7 +619,7 @@ class SourceFailedError(InfrastructureError):
     """A consumer's client has failed permanently. Only a restart creates a new one."""
 
 
-class OutboxSchemaError(InfrastructureError):
+class OutboxSchemaError(InfrastructureError, HasFix):
     """The table, the server or the connection's character set is incompatible with the outbox.
 
     Attributes:

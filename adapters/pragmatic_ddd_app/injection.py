@@ -202,7 +202,7 @@ class Injector:
             service, self._new_child(), call_values, lambda child: child.resolve(service)
         )
         if trial is None:
-            raise self._error(parameter, SINGLETON_PROBLEM)
+            raise self._error(parameter, str(SINGLETON_PROBLEM))
         error = trial.error
         if error is None:
             sources = _sources_by_key(values)

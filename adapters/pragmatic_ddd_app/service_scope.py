@@ -21,15 +21,17 @@ import punq
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
 _logger = logging.getLogger(__name__)
 
-SINGLETON_PROBLEM = (
+SINGLETON_PROBLEM = Problem(
     "depends on a singleton that takes a handler's session, unit of work or "
-    "MessageContext, which last for one event: register it without a scope"
+    "MessageContext, which last for one event",
+    "register it without a scope",
 )
 _SHARED_ADVICE = "register it without a scope or an instance, unless it commits its own writes"
 
@@ -92,11 +94,11 @@ class SingletonCheck:
     Attributes:
         passed: The services that need no further check.
         rejected: The services that depend on such a singleton.
-        warnings: The fix by problem, for shared objects that may or may not lose writes.
+        warnings: The shared objects that may or may not lose writes.
     """
 
     passed: set[Hashable] = attrs.Factory(set)
-    warnings: dict[str, str] = attrs.Factory(dict)
+    warnings: set[Problem] = attrs.Factory(set)
     rejected: set[Hashable] = attrs.Factory(set)
     _kept_values: list[object] = attrs.Factory(list)
     _lock: contextlib.AbstractContextManager[object] = attrs.Factory(threading.RLock)
@@ -127,9 +129,10 @@ class SingletonCheck:
                 return None
             if second.error is None:
                 self.passed.add(service)
-                for problem in _sharing_problems(first, second, values):
-                    self.warnings[problem] = _SHARED_ADVICE
-                    _logger.warning("%s: %s", problem, _SHARED_ADVICE)
+                for text in _sharing_problems(first, second, values):
+                    problem = warning(text, _SHARED_ADVICE)
+                    self.warnings.add(problem)
+                    _logger.warning("%s", problem)
             return second
 
 

@@ -155,10 +155,9 @@ class Binlog:
                 raise
             account = execute(connection, "SELECT CURRENT_USER()").scalar_one()
             user, _, host = account.rpartition("@")
-            raise CdcError(
-                "the application's user may not read the binary log's position: "
-                f"GRANT REPLICATION CLIENT ON *.* TO '{user}'@'{host}'"
-            ) from error
+            problem = "the application's user may not read the binary log's position"
+            fix = f"GRANT REPLICATION CLIENT ON *.* TO '{user}'@'{host}'"
+            raise CdcError(f"{problem}: {fix}").with_fix(fix) from error
 
 
 def _variables(connection: sa.Connection) -> list[dict[str, str]]:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
-from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, warning
+from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, problem_of, warning
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE, is_source
 from pragmatic_ddd.application.metrics import NoMetrics
@@ -55,6 +55,7 @@ from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 
 _logger = logging.getLogger(__name__)
 
+_CHECK_SETTINGS = "check the cdc.* settings, and that Kafka and Kafka Connect are running"
 _MIN_DEBEZIUM = (3, 7, 1)
 _OFFSET_AHEAD = "the offset of connector {} is ahead of the database's log"
 _ROUTE_ADVICE = (
@@ -334,12 +335,11 @@ class CdcConnector:
                 problems += [*self._skip_risks(routes.actual), *self._read_back_problems(routes)]
                 problems += self._single_replicas()
             except (CdcError, ConfigurationError, KafkaStartError) as error:
-                fix = "check the cdc.* settings, and that Kafka and Kafka Connect are running"
-                problems = [*self._log.server_problems(), Problem(str(error), fix), *problems]
+                unreachable = Problem(str(error), _CHECK_SETTINGS)
+                problems = [*self._log.server_problems(), unreachable, *problems]
                 return list(map(_finding, problems))
         except (CdcError, ConfigurationError) as error:
-            problem, _, fix = str(error).rpartition(": ")
-            return [_finding(Problem(problem, fix))]
+            return [_finding(problem_of(error, default_fix=_CHECK_SETTINGS))]
         if status.state == MISSING:
             problems += self._leftovers()
         elif not status.is_streaming and not status.problems:
@@ -588,9 +588,9 @@ class CdcConnector:
 
 
 def _finding(problem: Problem) -> Finding:
-    return Finding(check="cdc", **attrs.asdict(problem))
+    return Finding.of("cdc", problem)
 
 
 def _reject(problems: Sequence[Problem]) -> None:
     if problems:
-        raise CdcError("; ".join(f"{one.problem}: {one.fix}" for one in problems))
+        raise CdcError("; ".join(map(str, problems)))

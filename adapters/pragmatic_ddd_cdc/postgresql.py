@@ -93,7 +93,8 @@ class PostgresLog:
         names = {"schema": schema_of(store.table, store.engine), "table": store.table.name}
         found = store.cdc.read(lambda connection: connection.execute(_LOCATION, names).first())
         if found is None:
-            raise CdcError(f"table {store.table.fullname} does not exist: run your migrations")
+            fix = "run your migrations"
+            raise CdcError(f"table {store.table.fullname} does not exist: {fix}").with_fix(fix)
         return cls(store, name, found[0], TableName(found[1], store.table.name))
 
     def properties(self) -> dict[str, str]:

@@ -26,8 +26,8 @@ class TableName:
 
     def __attrs_post_init__(self) -> None:
         if re.search(r',|"|\$\{', str(self)):
-            problem = f'Debezium cannot capture table {self}: its name contains , or " or ${{'
-            raise ConfigurationError([problem])
+            fix = 'its name contains , or " or ${'
+            raise ConfigurationError([f"Debezium cannot capture table {self}: {fix}"]).with_fix(fix)
 
     def __str__(self) -> str:
         return f"{self.schema}.{self.name}"

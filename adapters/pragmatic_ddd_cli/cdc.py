@@ -11,6 +11,7 @@ import attrs
 import typer
 
 from pragmatic_ddd.application.configuration.setting_types import duration
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import OutboxMode
 from pragmatic_ddd_cli import options
@@ -34,7 +35,7 @@ if TYPE_CHECKING:  # it needs the Kafka client
 cli = typer.Typer(help="Manage the change data capture connector.")
 
 _POLL_SECONDS = 0.5
-_NOT_STREAMING = (
+_NOT_STREAMING = Problem(
     "the connector is not streaming: it is starting, taking its snapshot or retrying an error",
     "wait; if it stays so, check the worker's log and the grants of cdc.database-user",
 )
@@ -116,9 +117,9 @@ def status(
         if found.retained_bytes is not None:
             fields["retained WAL bytes"] = found.retained_bytes
         print_fields(fields)
-        for problem, fix in _problems(found):
-            print_line(f"problem: {problem}")
-            print_line(f"fix: {fix}")
+        for obstacle in _problems(found):
+            print_line(f"problem: {obstacle.problem}")
+            print_line(f"fix: {obstacle.fix}")
     return SUCCESS if found.is_ready else FAILURE
 
 
@@ -183,7 +184,7 @@ def _ready_status(connector: "CdcConnector", deadline: float) -> "CdcStatus":
         try:
             if (found := connector.status()).is_ready:
                 return found
-            reason = "; ".join(problem for problem, _ in _problems(found))
+            reason = "; ".join(obstacle.problem for obstacle in _problems(found))
         except InfrastructureError as error:  # the last attempt raises it
             reason = str(error)
         if reason != reported:
@@ -193,8 +194,8 @@ def _ready_status(connector: "CdcConnector", deadline: float) -> "CdcStatus":
     return connector.status()
 
 
-def _problems(found: "CdcStatus") -> list[tuple[str, str]]:
+def _problems(found: "CdcStatus") -> list[Problem]:
     """Return each reason why the connector is not ready, with its fix."""
     if found.is_ready:
         return []
-    return [(one.problem, one.fix) for one in found.problems] or [_NOT_STREAMING]
+    return list(found.problems) or [_NOT_STREAMING]

@@ -37,7 +37,7 @@ from pragmatic_ddd_cli import (
     topics,
     views,
 )
-from pragmatic_ddd_cli.advice import with_target
+from pragmatic_ddd_cli.advice import with_command_line_fix, with_target
 from pragmatic_ddd_cli.changes import Advance, BulkChange, Cutoff
 from pragmatic_ddd_cli.console import console
 from pragmatic_ddd_cli.doctor import doctor
@@ -93,18 +93,6 @@ _cli.add_typer(topics.cli, name="topics")
 _cli.add_typer(cdc.cli, name="cdc")
 _cli.command()(doctor)
 _cli.command()(console)
-
-_ADVICE = {
-    "create it with the statements from ddl()": (
-        "check the URL, or run `pragmatic-ddd schema --create`"
-    ),
-    "pass discard_unfinished=True": "pass --discard-unfinished",
-    "pass allow_repeats=True": "pass --allow-repeats",
-    "either subscribers or except_subscribers": "either --subscriber or --except-subscriber",
-    ": pass group=": ": pass --group",
-    "change health_host or health_port": "change --health-host or --health-port",
-    "; to run subscribers in this process, pass None": "",
-}
 
 
 class LogLevel(enum.StrEnum):
@@ -624,9 +612,7 @@ def _explained(error: Exception) -> tuple[str, int]:
     # Typer's usage errors come from click or from its own copy, depending on the version.
     if format_message := getattr(error, "format_message", None):
         return f"{format_message()} (see --help)", USAGE_ERROR
-    text = describe_error(error)
-    for in_python, here in _ADVICE.items():
-        text = text.replace(in_python, here)
+    text = with_command_line_fix(describe_error(error), error)
     is_usage_error = isinstance(error, ConfigurationError | MissingDependencyError)
     return text, USAGE_ERROR if is_usage_error else FAILURE
 

@@ -12,7 +12,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing fro
     TopicMetadata,
 )
 
-from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.diagnosis import Finding, MissingResource, Severity
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka.admin import cannot_use, connect_cluster
 from pragmatic_ddd_kafka.client import OAuthCallback
@@ -76,8 +76,9 @@ def _connection_advice(config: KafkaConfig) -> str:
 
 
 def _missing(config: KafkaConfig, topic: str) -> Finding:
-    return _error(
+    return MissingResource(
         check="topics",
+        severity=Severity.ERROR,
         problem=f"topic {topic} does not exist, or this user may not describe it",
         fix=f"check the ACLs, or run: {_tool('topics', config)} --create --topic {topic} "
         f"--partitions 12",

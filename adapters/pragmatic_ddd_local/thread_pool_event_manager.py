@@ -265,6 +265,7 @@ class ThreadPoolEventManager(EventManagerBase):
             f"waits in memory for event.local.delay ({self.config.delay.total_seconds():g} s), so "
             "it runs early at shutdown and is lost in a crash",
             "if it must not run early, use a broker with a delay setting",
+            "event.local.delay",
         )
 
     def publish(

@@ -11,7 +11,7 @@ from functools import partial
 
 from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
 
-from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.diagnosis import Finding, MissingResource, Problem, Severity
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
 from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
@@ -205,4 +205,4 @@ def _unused_queues(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Fi
 def _required(channel: AmqpChannel, kind: str, name: str) -> Iterator[Finding]:
     if exists(channel, kind, name) is False:
         fix = "create it, or start a consumer once with rabbitmq.topology = declare"
-        yield _error(problem=f"{kind} {name} does not exist", fix=fix)
+        yield MissingResource.of("topics", Problem(f"{kind} {name} does not exist", fix))

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator
 from functools import partial
 from typing import Any
 
-from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.diagnosis import Finding, Severity, problem_of
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_redis.client import RedisConnections
@@ -42,9 +42,8 @@ def _server(connections: RedisConnections, config: RedisConfig) -> Iterator[Find
     try:
         check_server(connections.exchange, config.durability)
     except ConfigurationError as error:
-        problem, _, fix = str(error).partition("; ")
-        fix = fix or "use Redis 7.2 or later for synced, and ACL SETUSER <user> +info +waitaof"
-        yield _error(check="broker", problem=problem, fix=fix)
+        fix = "use Redis 7.2 or later for synced, and ACL SETUSER <user> +info +waitaof"
+        yield Finding.of("broker", problem_of(error, default_fix=fix))
 
 
 def _is_sentinel(connections: RedisConnections) -> bool:

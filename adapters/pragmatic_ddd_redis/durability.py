@@ -107,33 +107,31 @@ def check_server(exchange: Exchange, profile: str) -> None:
     """
     settings = _settings(exchange, profile)
     if is_sentinel(settings):
-        problem = (
-            "redis.url: the server is a Redis Sentinel, which stores no data; use the address of "
-            "a proxy or a host name that follows the master"
+        raise _unsuitable(
+            "redis.url: the server is a Redis Sentinel, which stores no data",
+            "use the address of a proxy or a host name that follows the master",
         )
-        raise ConfigurationError([problem])
     if _IN_CLUSTER.search(settings):
-        problem = (
+        raise _unsuitable(
             "redis.url: Redis Cluster is not supported, because a stream, its leases and its dead "
-            "letters must be on one server; use a standalone server"
+            "letters must be on one server",
+            "use a standalone server",
         )
-        raise ConfigurationError([problem])
     if profile == MEMORY:
         return
     if not _APPENDS.search(settings):
-        problem = (
+        raise _unsuitable(
             f"redis.durability = {profile}: the server has no append-only file, so a "
-            f"restart loses events; set appendonly yes, or choose {MEMORY}"
+            "restart loses events",
+            f"set appendonly yes, or choose {MEMORY}",
         )
-        raise ConfigurationError([problem])
     policy = _EVICTS.search(settings)
     if policy is not None and not _UNLIMITED.search(settings):
-        problem = (
+        raise _unsuitable(
             f"redis.durability = {profile}: the server deletes whole streams when its memory is "
-            f"full (maxmemory-policy {policy[1].decode()}); set noeviction, or choose "
-            f"{MEMORY}"
+            f"full (maxmemory-policy {policy[1].decode()})",
+            f"set noeviction, or choose {MEMORY}",
         )
-        raise ConfigurationError([problem])
     if profile == SYNCED:
         _check_waitaof(exchange)
 
@@ -141,6 +139,10 @@ def check_server(exchange: Exchange, profile: str) -> None:
 def is_sentinel(info: bytes) -> bool:
     """Return whether the output of ``INFO server`` is that of a Sentinel."""
     return _IS_SENTINEL.search(info) is not None
+
+
+def _unsuitable(problem: str, fix: str) -> ConfigurationError:
+    return ConfigurationError([f"{problem}; {fix}"]).with_fix(fix)
 
 
 def _settings(exchange: Exchange, profile: str) -> bytes:

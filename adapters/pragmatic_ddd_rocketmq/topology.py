@@ -131,7 +131,8 @@ def _broker_of(route: Route, sharding_key: str) -> str:
 def warn_of_unpinned(topic: str, route: Route, client: Client) -> None:
     """Log that a topic on several brokers is not pinned."""
     if route.may_hide_pin:
-        _logger.warning("%s; %s", *hidden_pin(topic, "rocketmq"))
+        found = hidden_pin(topic, "rocketmq")
+        _logger.warning("%s; %s", found.problem, found.fix)
         return
     _logger.warning(
         "topic %s spans several brokers and is not pinned: if a broker stops, aggregates can "

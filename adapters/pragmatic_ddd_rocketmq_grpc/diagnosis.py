@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.diagnosis import Finding, MissingResource, Problem, Severity
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd_rocketmq_grpc.client import Connection, shut_down
 from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig, connection_of, remoting_client
@@ -78,7 +78,8 @@ def _check_type(
     fix = f"mqadmin updateTopic -n <name server> -b <broker> -t {topic}"
     if not queues:
         problem = f"topic {topic} does not exist, or its broker is down"
-        yield _error("topics", problem, f"{fix} -r 8 -w 8 -a +message.type={needed}")
+        fix += f" -r 8 -w 8 -a +message.type={needed}"
+        yield MissingResource.of("topics", Problem(problem, fix))
         return
     name_of = connection.library.protocol.MessageType.Name
     found = {name_of(each) for queue in queues for each in queue.accept_message_types}

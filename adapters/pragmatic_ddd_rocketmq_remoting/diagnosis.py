@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 import attrs
 
-from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.diagnosis import Finding, MissingResource, Problem, Severity, warning
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq_remoting.permissions import may_publish, may_subscribe
@@ -175,12 +175,14 @@ class ClusterCheck:
             return
         fix = self._mqadmin("updateTopic", f"-b <broker> -t {topic} -r 8 -w 8")
         if template is None:
-            yield _error("topics", f"topic {topic} does not exist, or its broker is down", fix)
+            problem = f"topic {topic} does not exist, or its broker is down"
+            yield MissingResource.of("topics", Problem(problem, fix))
         elif topic in self.event_topics:
             effect = "check its name; consumers are not ready until the first send creates it"
             if len(template.masters) > 1:
                 effect = "several brokers would create it at different times, which reorders events"
-            yield _warning("topics", f"topic {topic} does not exist: {effect}", fix)
+            problem = f"topic {topic} does not exist: {effect}"
+            yield MissingResource.of("topics", warning(problem, fix))
 
     def _check_route(self, topic: str, route: Route) -> Iterator[Finding]:
         for name in route.down:
@@ -205,7 +207,7 @@ class ClusterCheck:
         if topic not in self.event_topics or len(route.queues) <= 1 or route.is_pinned:
             return
         if route.may_hide_pin:
-            yield _warning("topics", *hidden_pin(topic, self.prefix))
+            yield Finding.of("topics", hidden_pin(topic, self.prefix))
         else:
             problem = (
                 f"topic {topic} spans several brokers and is not pinned: if a broker stops, events "
@@ -278,7 +280,8 @@ class ClusterCheck:
         orderly = f" {GROUP_OPTIONS}" if self.uses_proxy else ""
         fix = self._mqadmin("updateSubGroup", f"-b {broker.host_and_port} -g {group}{orderly}")
         if found is None:
-            yield _error("topics", f"consumer group {group} does not exist on {broker}", fix)
+            missing = Problem(f"consumer group {group} does not exist on {broker}", fix)
+            yield MissingResource.of("topics", missing)
         elif self.uses_proxy and not is_orderly:
             yield _error("topics", f"consumer group {group} is not orderly on {broker}", fix)
         elif self.uses_proxy and (problem := retry_limit_problem(group, retries)):
@@ -295,13 +298,13 @@ def pin_advice(topic: str, queues: Mapping[str, int], client: Client | None = No
     )
 
 
-def hidden_pin(topic: str, prefix: str) -> tuple[str, str]:
-    """Return the problem and the fix for a topic on several brokers behind a remoting proxy."""
+def hidden_pin(topic: str, prefix: str) -> Problem:
+    """Return the warning for a topic on several brokers behind a remoting proxy."""
     problem = (
         f"topic {topic} spans several brokers, and a proxy's remoting port does not report pins: "
         f"if a broker stops, events may be consumed out of order"
     )
-    return (
+    return warning(
         problem,
         f"keep the topic on one broker, or pin it and list name servers in {prefix}.name-server",
     )

@@ -62,6 +62,7 @@ PACKET_TOO_LARGE = 1153
 _CONFLICT = _SERIALIZATION_FAILURE | {"40P01", "55P03", 1205}
 # For MySQL: --read-only, a read-only transaction, a read-only InnoDB.
 _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
+_SQLITE_BUSY = 5
 _SQLITE_READ_ONLY = 8
 # Transaction resolution unknown, statement completion unknown, error during COMMIT.
 _UNKNOWN_OUTCOME = frozenset({"08007", "40003", _ERROR_DURING_COMMIT})
@@ -88,6 +89,8 @@ _CHANGED_PLAN = "RevalidateCachedQuery"
 
 # Key in ``Table.info``: the name of the function that returns the table's DDL.
 DDL = "pragmatic_ddd.ddl"
+
+_CREATE_OUTBOX = "check the URL, or run `pragmatic-ddd schema --create`"
 # PostgreSQL's SQLSTATE, and MySQL's numbers for a database, table, column and global privilege.
 _DENIED = frozenset({"42501", 1044, 1142, 1143, 1227})
 
@@ -186,6 +189,11 @@ def is_denied(error: DBAPIError) -> bool:
 def is_read_only(error: BaseException | None) -> bool:
     """Return whether a write failed because the transaction or the server is read-only."""
     return _sqlite_code(error) == _SQLITE_READ_ONLY or server_code(error) in _READ_ONLY
+
+
+def is_sqlite_locked(error: BaseException | None) -> bool:
+    """Return whether another connection has kept a SQLite database locked for too long."""
+    return _sqlite_code(error) == _SQLITE_BUSY
 
 
 def is_shutdown(error: BaseException | None) -> bool:
@@ -302,8 +310,13 @@ def _translate_driver_error(error: DBAPIError, table: sa.Table | None) -> Outbox
     text = with_notes(f"{type(error.orig).__name__}: {error.orig}", error)
     if table is not None and _is_missing(table, error):
         statements = table.info.get(DDL, "ddl")
-        text += f"; table {table.fullname} does not exist: "
-        text += f"create it with the statements from {statements}()"
+        fix = f"create it with the statements from {statements}()"
+        text += f"; table {table.fullname} does not exist: {fix}"
+        kind = RefusedByDatabaseError if is_permanent(error) else OutboxStoreError
+        # Without further options, that command creates only the outbox.
+        return kind(text).with_fix(
+            fix, command_line=_CREATE_OUTBOX if statements == "ddl" else None
+        )
     code = server_code(error)
     if code in _SERIALIZATION_FAILURE:
         return SerializationFailureError(text)

@@ -14,6 +14,7 @@ from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import NoSuchTableError
 
 from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.connections.engine import check_sync_engine, read_only
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
@@ -86,6 +87,13 @@ _PARTIAL_INDEXES: dict[str, tuple[tuple[str, ...], str]] = {
 
 Reflected = Mapping[str, Any]
 
+_MIGRATE = "migrate the table to the definition that `pragmatic-ddd schema` prints"
+_CHANGE_SERVER = "change the URL or the server accordingly"
+_WHEN_DEFINED = {
+    RATE_LIMIT_DDL: ", after declaring the subscribers that have a rate_limit",
+    READ_MODEL_DDL: ", after declaring the read models",
+}
+
 
 def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None:
     """Check that a live table meets the library's requirements. Changes nothing.
@@ -103,16 +111,32 @@ def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None
     """
     check_sync_engine(engine)
     check_type("table", table, sa.Table)
+    if problems := schema_problems(engine, table):
+        raise OutboxSchemaError([found.problem for found in problems])
+
+
+def schema_problems(engine: sa.Engine, table: sa.Table) -> list[Problem]:
+    """Return the problems that ``validate_schema`` reports, each with its fix.
+
+    Raises:
+        OutboxSchemaError: The table is missing, or the database is not supported.
+    """
     with translated(), read_only(engine).connect() as connection:
-        problems = list(_version_problems(connection)) or list(_problems(connection, table))
-    if problems:
-        raise OutboxSchemaError(problems)
+        dialect = outbox_dialect(outbox_message, connection.dialect)
+        if unsupported := server_problem(dialect, connection):
+            return [Problem(unsupported, _CHANGE_SERVER)]
+        problems = [Problem(text, _MIGRATE) for text in _problems(connection, table)]
+        if table.info.get(DDL, OUTBOX_DDL) == OUTBOX_DDL:
+            problems += [Problem(text, _CHANGE_SERVER) for text in _encoding_problems(connection)]
+        return problems
 
 
-def _version_problems(connection: sa.Connection) -> Iterator[str]:
-    dialect = outbox_dialect(outbox_message, connection.dialect)
-    if problem := server_problem(dialect, connection):
-        yield problem
+def _encoding_problems(connection: sa.Connection) -> Iterator[str]:
+    if connection.dialect.name == "postgresql":
+        encoding = connection.execute(_SERVER_ENCODING).scalar_one()
+        if encoding != "UTF8":
+            yield f"the database encoding must be UTF8, not {encoding}"
+    yield from limits_of(connection).problems
 
 
 def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
@@ -126,18 +150,7 @@ def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     try:
         columns = inspector.get_columns(table.name, schema=table.schema)
     except NoSuchTableError:
-        when = {
-            RATE_LIMIT_DDL: ", after declaring the subscribers that have a rate_limit",
-            READ_MODEL_DDL: ", after declaring the read models",
-        }
-        yield (
-            f"table {table.fullname} does not exist: create it with metadata.create_all(engine) "
-            "(with an async engine, in connection.run_sync), "
-            "or with a migration (pragmatic_ddd_sqlalchemy.migrations.create_tables, "
-            "alembic revision --autogenerate, or the statements from "
-            f"{statements}()){when.get(statements, '')}"
-        )
-        return
+        raise _missing_table_error(table, statements) from None
     live = {column["name"]: dict(column) for column in columns}
     if statements == DURABLE_DDL:
         yield from _named_index_problems(inspector, table, defined_indexes)
@@ -155,6 +168,17 @@ def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     else:
         yield from _partial_index_problems(table, indexes, connection.dialect.name)
     yield from _catalog_check(connection.dialect.name)(connection, table)
+
+
+def _missing_table_error(table: sa.Table, statements: str) -> OutboxSchemaError:
+    fix = (
+        "create it with metadata.create_all(engine) (with an async engine, in "
+        "connection.run_sync), or with a migration "
+        "(pragmatic_ddd_sqlalchemy.migrations.create_tables, alembic revision --autogenerate, or "
+        f"the statements from {statements}()){_WHEN_DEFINED.get(statements, '')}"
+    )
+    error = OutboxSchemaError([f"table {table.fullname} does not exist: {fix}"])
+    return error.with_fix(fix)
 
 
 def _plain_table_problems(
@@ -285,10 +309,6 @@ def _postgresql_problems(connection: sa.Connection, table: sa.Table) -> Iterator
             yield "the sequence of id must be ascending and must not cycle"
     if connection.execute(_PERSISTENCE, quoted).scalar_one() not in ("p", b"p"):
         yield "the table must be logged and permanent, or a crash would lose its rows"
-    encoding = connection.execute(_SERVER_ENCODING).scalar_one()
-    if encoding != "UTF8":
-        yield f"the database encoding must be UTF8, not {encoding}"
-    yield from limits_of(connection).problems
 
 
 def _mysql_storage_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
@@ -310,7 +330,6 @@ def _mysql_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]
         is_stored = live is not None and "STORED" in str(live.extra).upper()
         if live is None or not is_stored or not same_expression(str(live.expression), value):
             yield f"column {name} must be {kind} GENERATED ALWAYS AS ({value}) STORED"
-    yield from limits_of(connection).problems
 
 
 def _collation_problems(name: str, collation: str) -> Iterator[str]:

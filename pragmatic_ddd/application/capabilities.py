@@ -26,7 +26,10 @@ class IDiagnoses(Protocol):
 
     @abstractmethod
     def diagnose(self, topics: Collection[str]) -> Sequence[Finding]:
-        """Check the broker and these topics, without a start and without changing anything."""
+        """Check the broker and these topics, without a start and without changing anything.
+
+        For a ``MissingResource``, ``doctor`` recommends ``topics create`` if that is supported.
+        """
 
 
 class IDiagnosesConsumer(Protocol):

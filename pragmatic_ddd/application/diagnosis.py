@@ -1,10 +1,13 @@
-"""The findings of ``pragmatic-ddd doctor``, which database and broker adapters report."""
+"""The problems that ``pragmatic-ddd doctor`` reports, and that a process logs at its start."""
 
 import enum
+from typing import Self
 
 import attrs
 
-__all__ = ["Finding", "Severity"]
+from pragmatic_ddd.errors import HasFix
+
+__all__ = ["Finding", "MissingResource", "Problem", "Severity"]
 
 
 class Severity(enum.StrEnum):
@@ -19,35 +22,59 @@ class Severity(enum.StrEnum):
     WARNING = "warning"
 
 
-@attrs.frozen(kw_only=True)
-class Finding:
-    """A problem and its fix. Neither contains a password.
-
-    Attributes:
-        check: The name of the check, such as ``topics``.
-        severity: How serious the problem is.
-        problem: What is wrong.
-        fix: What to do about it.
-    """
-
-    check: str
-    severity: Severity
-    problem: str
-    fix: str
-
-
 @attrs.frozen
 class Problem:
-    """A finding, before it is assigned to a check."""
+    """A problem and its fix, as every check returns it. Neither contains a password.
+
+    Attributes:
+        problem: What is wrong.
+        fix: What to do about it.
+        severity: How serious the problem is.
+    """
 
     problem: str
     fix: str
     severity: Severity = Severity.ERROR
 
+    def __str__(self) -> str:
+        return f"{self.problem}: {self.fix}"
+
+
+@attrs.frozen(kw_only=True)
+class Finding(Problem):
+    """A ``Problem`` with the check that reports it.
+
+    Attributes:
+        check: The name of the check, such as ``topics``.
+    """
+
+    check: str
+    # Repeated, because their order is that of the JSON output.
+    severity: Severity
+    problem: str
+    fix: str
+
+    @classmethod
+    def of(cls, check: str, found: Problem) -> Self:
+        """Assign a problem to a check."""
+        return cls(check=check, severity=found.severity, problem=found.problem, fix=found.fix)
+
+
+@attrs.frozen(kw_only=True)
+class MissingResource(Finding):
+    """A missing topic, queue or group, which ``pragmatic-ddd topics create`` may create."""
+
 
 def warning(problem: str, fix: str) -> Problem:
     """Return a problem that does not fail ``doctor``."""
     return Problem(problem, fix, Severity.WARNING)
+
+
+def problem_of(error: HasFix, *, default_fix: str) -> Problem:
+    """Return an error as a problem, with ``default_fix`` unless the error names its own fix."""
+    if error.fix is None:
+        return Problem(str(error), default_fix)
+    return Problem(str(error).removesuffix(error.fix).rstrip(":; "), error.fix)
 
 
 def counted(count: int, noun: str) -> str:

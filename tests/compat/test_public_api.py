@@ -66,7 +66,7 @@ def test_removed_members_and_new_abstract_methods_are_reported():
         (operations.DeliveryOperations, "skip"),
         (operations.HistoryOperations, "erase"),
         (operations.TimelineDelivery, "status"),
-        (Finding, "fix"),
+        (Finding, "check"),
     ],
 )
 def test_removing_a_member_of_a_result_is_reported(monkeypatch, owner, member):

@@ -3,6 +3,8 @@
 import re
 from collections.abc import Iterator
 
+from pragmatic_ddd.application.diagnosis import Problem, warning
+
 _MACROS = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -53,8 +55,8 @@ def split_fixed_second(expression: str) -> tuple[int, str]:
     return 0, expression
 
 
-def step_warnings(expression: str) -> Iterator[tuple[str, str]]:
-    """Yield a problem and its fix for each step that is longer than its field."""
+def step_warnings(expression: str) -> Iterator[Problem]:
+    """Yield a warning for each step that is longer than its field."""
     for name, field in _fields(expression).items():
         cycle = _CYCLES[name]
         if any(int(step) > cycle for step in re.findall("/([0-9]+)", field)):
@@ -63,7 +65,7 @@ def step_warnings(expression: str) -> Iterator[tuple[str, str]]:
                 "event is published more often than the step suggests"
             )
             fix = 'remove the step, or use a larger unit, as in "0 */2 * * *" for 120 minutes'
-            yield problem, fix
+            yield warning(problem, fix)
 
 
 def _fields(expression: str) -> dict[str, str]:

@@ -2,13 +2,14 @@
 
 from collections.abc import Sequence
 
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
 
 
 def dependency_warnings(
     dependents: Sequence[Subscription], declared: Sequence[Subscription]
-) -> list[tuple[str, str]]:
-    """Return a problem and its fix for each ``latest_only`` dependency of these subscribers."""
+) -> list[Problem]:
+    """Return a warning for each ``latest_only`` dependency of these subscribers."""
     latest_only = [subscription for subscription in declared if subscription.options.latest_only]
     pairs = {
         (dependent.name, dependency.name)
@@ -20,7 +21,7 @@ def dependency_warnings(
     return [_warning(dependent, dependency) for dependent, dependency in sorted(pairs)]
 
 
-def _warning(dependent: str, dependency: str) -> tuple[str, str]:
+def _warning(dependent: str, dependency: str) -> Problem:
     problem = (
         f"subscriber {dependent!r} depends on {dependency!r}, which has latest_only=True. A "
         f"superseded event counts as finished, so {dependent!r} can handle it before "
@@ -30,4 +31,4 @@ def _warning(dependent: str, dependency: str) -> tuple[str, str]:
         f"remove latest_only from {dependency!r}, or let it publish an event when it has "
         f"finished, and subscribe {dependent!r} to that event instead"
     )
-    return problem, fix
+    return warning(problem, fix)

@@ -11,6 +11,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent, uuid7_text
 from pragmatic_ddd.domain.callables import check_synchronous, takes_arguments
@@ -76,11 +77,11 @@ class RecurringEvent:
         event = self.encoding.decode(self._message(first))
         self.event_type, self._aliases = event.event_type, event.event_aliases
 
-    def warnings(self) -> list[tuple[str, str]]:
-        """Return a problem and its fix for each likely mistake in a valid expression."""
+    def warnings(self) -> list[Problem]:
+        """Return a warning for each likely mistake in a valid expression."""
         return [
-            (f"recurring event {self.name!r}: {problem}", fix)
-            for problem, fix in step_warnings(self.cron)
+            warning(f"recurring event {self.name!r}: {found.problem}", found.fix)
+            for found in step_warnings(self.cron)
         ]
 
     def key_in(self, timers: TimerRows, alias: str = "") -> str:
@@ -93,8 +94,8 @@ class RecurringEvent:
 
     def register(self, timers: TimerRows, connection: sa.Connection) -> None:
         """Create its timer, or move it to the next tick of a changed schedule."""
-        for problem, fix in self.warnings():
-            _logger.warning("%s: %s", problem, fix)
+        for problem in self.warnings():
+            _logger.warning("%s", problem)
         key, now = (
             {"owner_key": self.key_in(timers), "name": self.name},
             timers.database_time(connection),

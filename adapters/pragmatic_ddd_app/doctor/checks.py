@@ -18,7 +18,14 @@ from pragmatic_ddd.application.capabilities import (
     IReportsLag,
 )
 from pragmatic_ddd.application.configuration.sources import keys_of
-from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, warning
+from pragmatic_ddd.application.diagnosis import (
+    Finding,
+    MissingResource,
+    Problem,
+    Severity,
+    counted,
+    warning,
+)
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
 from pragmatic_ddd.application.log_lines import describe_error
@@ -30,7 +37,7 @@ from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.declarations.dependency_warnings import dependency_warnings
 from pragmatic_ddd_app.display import without_passwords
-from pragmatic_ddd_app.doctor.comparison import Mismatch, StoredWorkComparison
+from pragmatic_ddd_app.doctor.comparison import StoredWorkComparison
 from pragmatic_ddd_app.doctor.decoding_checks import DecodingCheck
 from pragmatic_ddd_app.doctor.move_check import move_problems
 from pragmatic_ddd_app.doctor.subscriber_checks import (
@@ -136,7 +143,7 @@ class ApplicationChecks:
             reason = f"cannot read the dead letters of group {queue.group}: {error}"
             raise CheckSkippedError(reason) from error
         if letters:
-            first, count = letters[0], row_checks.counted(len(letters), "dead letter")
+            first, count = letters[0], counted(len(letters), "dead letter")
             more = " or more" if len(letters) == _MAX_COUNTED_LETTERS else ""
             yield warning(
                 f"group {queue.group} has {count}{more}, such as {first.id}: {first.error}",
@@ -191,25 +198,23 @@ class ApplicationChecks:
         for one in java_topic_keys(settings, events):
             valid.add(one.key)
             if not one.is_replaced:
-                yield warning(one.problem, one.fix)
+                yield one.problem
         yield from unknown_settings(settings, valid)
 
     def _subscribers(self) -> Iterator[Problem]:
         if self.consumers and offers(self.manager, IDiagnosesConsumer):
-            for found in self.manager.diagnose_consumer():
-                yield Problem(found.problem, found.fix, found.severity)
-        yield from (Problem(*one) for one in self.subscriptions.format_problems(self.roles))
-        yield from (warning(*one) for one in java_warnings(self.messaging.formats, self.consumers))
-        yield from (warning(*problem) for problem in self.subscriptions.saga_warnings(self.roles))
-        for problem, fix in dependency_warnings(self.consumers, self.subscriptions.declared):
-            yield warning(problem, fix)
+            yield from self.manager.diagnose_consumer()
+        yield from self.subscriptions.format_problems(self.roles)
+        yield from java_warnings(self.messaging.formats, self.consumers)
+        yield from self.subscriptions.saga_warnings(self.roles)
+        yield from dependency_warnings(self.consumers, self.subscriptions.declared)
         if (durable := self.subscriptions.durable) is None:
             yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
         else:
             yield from self._pool_problems(durable.tables.deliveries)
         yield from inbox_problems(self.subscriptions.inbox_uses(self.roles), self.database)
         if (jobs := self.subscriptions.jobs) is not None:
-            yield from (warning(*found) for found in jobs.warnings(asks_broker=self._asks_broker))
+            yield from jobs.warnings(asks_broker=self._asks_broker)
         yield from self._shared_services()
         yield from self._read_models()
 
@@ -217,8 +222,7 @@ class ApplicationChecks:
         models = list(self.subscriptions.read_models().values()) if self.consumers else []
         if not models:
             return
-        for problem, fix in self.subscriptions.read_model_warnings(self.roles):
-            yield warning(problem, fix)
+        yield from self.subscriptions.read_model_warnings(self.roles)
         for model in models:
             if missing := self.database.read(model.missing_columns):
                 problem = f"the database lacks {', '.join(missing)} of read model {model.name}"
@@ -228,7 +232,7 @@ class ApplicationChecks:
             with contextlib.closing(long_transactions(self.wiring.store.engine, model)) as scans:
                 history = scans.read(functools.partial(read_history, model))
             if unknown := unknown_events_problem(model, history):
-                yield warning(*unknown)
+                yield unknown
 
     def _shared_services(self) -> list[Problem]:
         context = self.subscriptions.context
@@ -239,13 +243,13 @@ class ApplicationChecks:
                 with contextlib.suppress(PragmaticError):  # one may be registered at the start
                     context.stages(subscription, is_durable=False)
         check = SingletonCheck.of(context.container)
-        cause, _, advice = SINGLETON_PROBLEM.partition(": ")
+        singleton = SINGLETON_PROBLEM
         rejected = sorted(
             str(getattr(service, "__qualname__", service)) for service in check.rejected
         )
         return [
-            *(Problem(f"service {name} {cause}", advice) for name in rejected),
-            *(warning(problem, fix) for problem, fix in sorted(check.warnings.items())),
+            *(Problem(f"service {name} {singleton.problem}", singleton.fix) for name in rejected),
+            *sorted(check.warnings, key=lambda shared: shared.problem),
         ]
 
     def _pool_problems(self, deliveries: sa.Table) -> Iterator[Problem]:
@@ -262,16 +266,16 @@ class ApplicationChecks:
             yield warning(f"cannot compare the pool with the concurrency: {error}", fix)
         else:
             if problem := handlers.slots.problem():
-                yield warning(*problem)
+                yield problem
 
     def _deliveries(self) -> Iterator[Problem]:
         read = self.database.read_if_permitted
         with contextlib.suppress(CheckSkippedError):  # the start skips it too
             yield from read(move_problems, self.subscriptions)
         mismatches = read(self.comparison.subscribers)
-        yield from map(_as_problem, mismatches)
+        yield from mismatches
         with contextlib.suppress(CheckSkippedError):  # a service without sagas needs no grant
-            yield from map(_as_problem, read(self.comparison.sagas))
+            yield from read(self.comparison.sagas)
         durable = self.subscriptions.durable
         if durable is not None and durable.group:
             reported = {mismatch.subscription for mismatch in mismatches if mismatch.subscription}
@@ -280,11 +284,11 @@ class ApplicationChecks:
 
     def _timers(self) -> Iterator[Problem]:
         read = self.database.read_if_permitted
-        yield from map(_as_problem, read(self.comparison.timers))
+        yield from read(self.comparison.timers)
         if (durable := self.subscriptions.durable) is not None:
             yield from read(timer_checks.overdue_timers, durable.timers)
             for recurring in durable.recurring.values():
-                yield from (warning(problem, fix) for problem, fix in recurring.warnings())
+                yield from recurring.warnings()
 
     def _consumer_lag(self) -> list[Problem]:
         manager, group = self.manager, self.messaging.group
@@ -314,14 +318,13 @@ class ApplicationChecks:
         try:
             connector = self.wiring.connector()
         except ConfigurationError as error:
-            for text in error.problems if is_in_use(store, self.wiring.settings) else ():
-                problem, _, fix = text.partition(": ") if reason else (text, "", "correct it")
-                yield Problem(problem, fix)
+            if is_in_use(store, self.wiring.settings):
+                invalid_settings = [Problem(text, "correct it") for text in error.problems]
+                yield from [reason] if reason else invalid_settings
             return
         if connector.is_in_use and not self._asks_broker:
             raise CheckSkippedError("the broker is skipped on request")
-        for one in connector.diagnose():
-            yield Problem(one.problem, one.fix, one.severity)
+        yield from connector.diagnose()
 
     @functools.cached_property
     def _broker_findings(self) -> Sequence[Finding] | None:
@@ -342,9 +345,9 @@ class ApplicationChecks:
         if findings is None:
             owner = type(self.manager).__name__ if self.messaging.is_custom else "the application"
             raise CheckSkippedError(f"{owner} has no broker to check")
-        for one in findings:
-            if check == (one.check if one.check in CHECKS else "broker"):
-                yield Problem(one.problem, one.fix, one.severity)
+        for finding in findings:
+            if check == (finding.check if finding.check in CHECKS else "broker"):
+                yield finding
         if check != "broker":
             self._skip_if_broker_is_down()
 
@@ -374,13 +377,9 @@ class ApplicationChecks:
         return check.problems()
 
 
-def _as_problem(mismatch: Mismatch) -> Problem:
-    return Problem(mismatch.problem, mismatch.fix, mismatch.severity)
-
-
 def _with_command(finding: Finding) -> Finding:
     """Name the command that creates a missing topic or group, before the broker's own tool."""
-    if finding.check != "topics" or "does not exist" not in finding.problem:
+    if not isinstance(finding, MissingResource):
         return finding
     fix = f"run `pragmatic-ddd topics create`; alternatively: {finding.fix}"
     return attrs.evolve(finding, fix=fix)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.diagnosis import Severity, counted
+from pragmatic_ddd.application.diagnosis import Problem, Severity, counted
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.declarations.recurring import RecurringEvent
@@ -37,12 +37,10 @@ _RESTART = (
 
 
 @attrs.frozen(kw_only=True)
-class Mismatch:
+class Mismatch(Problem):
     """Something stored that this code would not serve, or declares differently.
 
     Attributes:
-        problem: What differs.
-        fix: What to do about it.
         severity: Its severity in ``doctor``.
         count: The number of unfinished events or running instances, if they were counted.
         is_served: Whether another process appears to serve it at present.
@@ -52,8 +50,6 @@ class Mismatch:
             event name if it lacks only that.
     """
 
-    problem: str
-    fix: str
     severity: Severity = Severity.WARNING
     count: int | None = None
     is_served: bool = False

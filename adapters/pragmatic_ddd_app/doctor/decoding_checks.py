@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import attrs
 
-from pragmatic_ddd.application.diagnosis import Problem, Severity, warning
+from pragmatic_ddd.application.diagnosis import Problem, Severity, counted, warning
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import UnknownEventTypeError
 from pragmatic_ddd.ports import OutboxMessage
@@ -70,7 +70,7 @@ class DecodingCheck:
             self._advance(len(page))
         for key, count in counts.most_common():
             example, fix = examples[key]
-            events = row_checks.counted(count, "unsent event")
+            events = counted(count, "unsent event")
             yield Problem(
                 f"cannot decode {events} of {key[0]} version {key[1]}, such as {example}", fix
             )
@@ -115,7 +115,7 @@ class DecodingCheck:
         noun = "dead letter" if is_dead else f"{sample.status.lower()} event"
         for key, count in counts.most_common():
             example, fix = examples[key]
-            events = row_checks.counted(count, noun)
+            events = counted(count, noun)
             if not sample.is_complete:
                 events = f"{count} of {len(sample.ids)} sampled from the {sample.total} {noun}s"
             yield Problem(

@@ -56,7 +56,7 @@ class MismatchLog:
     def _report(self, mismatch: Mismatch) -> None:
         if mismatch.problem not in self._reported:
             self._reported.add(mismatch.problem)
-            _logger.warning("%s: %s", mismatch.problem, mismatch.fix)
+            _logger.warning("%s", mismatch)
 
     def _report_error(self, error: BaseException) -> dt.timedelta:
         # The other parts of the process report an outage.

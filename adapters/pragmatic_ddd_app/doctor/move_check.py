@@ -29,7 +29,7 @@ def check_not_moved(subscriptions: Subscriptions, transactions: ITransactions) -
     with _if_permitted():
         problems = transactions.read(lambda connection: move_problems(subscriptions, connection))
         if problems:
-            raise ConfigurationError([f"{found.problem}: {found.fix}" for found in problems])
+            raise ConfigurationError(list(map(str, problems)))
 
 
 def move_problems(subscriptions: Subscriptions, connection: sa.Connection) -> list[Problem]:

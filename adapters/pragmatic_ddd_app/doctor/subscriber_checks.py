@@ -45,7 +45,7 @@ def delay_problems(
     if not isinstance(limitation, DelayLimitation):
         return
     fix = limitation.fix
-    unread = [key for key in _DELAY_KEYS if key not in limitation.effect and settings.get(key)]
+    unread = [key for key in _DELAY_KEYS if key != limitation.setting and settings.get(key)]
     if unread:
         fix += f"; {type(manager).__name__} does not read {' or '.join(unread)}"
     delayed = [one.name for one in subscriptions if one.delivery is Delivery.DELAYED]

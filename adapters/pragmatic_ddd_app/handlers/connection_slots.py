@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app.handlers.concurrency import wait_on_loop
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
@@ -49,18 +50,18 @@ class ConnectionSlots:
         self._waiting: list[_Slot] = []
         self._lock = threading.Lock()
 
-    def problem(self) -> tuple[str, str] | None:
-        """Return a warning and its fix, if the pool limits the concurrency."""
+    def problem(self) -> Problem | None:
+        """Return a warning if the pool limits the concurrency."""
         if self._is_sqlite:
             if self._wanted == self._subscribers:
                 return None
-            return (
+            return warning(
                 "SQLite has one writer, so concurrent handlers use their sessions one at a time",
                 "make slow calls before the first query, or use a database server",
             )
         if self._wanted <= self._limit:
             return None
-        warning = (
+        problem = (
             f"durable subscribers may run {self._wanted} handlers with a session, but with a pool "
             f"of {self._capacity} connection(s), only {self._limit} can hold one at a time"
         )
@@ -68,15 +69,15 @@ class ConnectionSlots:
         if self._has_reserves:
             share = min(share, max(1, self._capacity - self._subscribers))
         if share < min(self._highest_concurrency, self._limit):
-            warning += f", at most {share} per subscriber"
+            problem += f", at most {share} per subscriber"
         if not self._has_reserves:
-            warning += ", and slow subscribers can stop the others"
+            problem += ", and slow subscribers can stop the others"
         elif self._subscribers == self._capacity:
-            warning += ", and slow subscribers can take the whole pool"
+            problem += ", and slow subscribers can take the whole pool"
         fix = f"raise pool_size + max_overflow to {self._recommended}"
         if self._highest_concurrency > 1:
             fix += ", or lower the concurrency"
-        return warning, fix
+        return warning(problem, fix)
 
     @contextlib.contextmanager
     def slot(self, subscriber: str) -> Iterator[None]:

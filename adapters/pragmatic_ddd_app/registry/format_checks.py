@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.events.formats import TopicFormat
 from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.ports import Delivery
@@ -74,43 +75,38 @@ def _predecessors(one: Subscription, peers: Sequence[Subscription]) -> set[str]:
 
 def java_warnings(
     formats: Mapping[str, TopicFormat], subscriptions: Sequence[Subscription]
-) -> Iterator[tuple[str, str]]:
-    """Yield a problem and its fix for each way to get Java's copies out of order or not at all."""
+) -> Iterator[Problem]:
+    """Yield a warning for each way to get Java's copies out of order or not at all."""
     for topic, java in formats.items():
         if not (isinstance(java, JavaFormat) and subscriptions):
             continue
         yield from _unmatched_names(java, subscriptions)
         for one in subscriptions:
             if one.options.ordered and java.send_to.keys() & one.event_types:
-                yield (
-                    (
-                        f"subscriber {one.name!r} receives this service's events through the Java "
-                        f"topic {topic}, which can reorder them"
-                    ),
+                yield warning(
+                    f"subscriber {one.name!r} receives this service's events through the Java "
+                    f"topic {topic}, which can reorder them",
                     "raise a separate event for Java; a durable subscriber can set ordered=False",
                 )
 
 
-def _unmatched_names(
-    java: JavaFormat, subscriptions: Sequence[Subscription]
-) -> Iterator[tuple[str, str]]:
+def _unmatched_names(java: JavaFormat, subscriptions: Sequence[Subscription]) -> Iterator[Problem]:
     for event, names in java.receive_as.items():
         declared = {one.name for one in subscriptions if event in one.event_types}
         for name in names:
             listed = f"receive_as lists {name!r} for {event.__name__}"
             if name not in declared:
-                yield f"{listed}, but no subscriber handles its copies", "declare it, or remove it"
+                fix = "declare it, or remove it"
+                yield warning(f"{listed}, but no subscriber handles its copies", fix)
             elif name not in java.send_to.get(event, names):
                 fix = "add it to send_to and register it in Java, unless it has a Java predecessor"
-                yield f"{listed}, but this service sends it no copy", fix
+                yield warning(f"{listed}, but this service sends it no copy", fix)
 
 
-def topic_problems(
-    formats: Mapping[str, TopicFormat], used: Collection[str]
-) -> Iterator[tuple[str, str]]:
-    """Yield a problem and its fix for each format whose topic is probably misspelled."""
+def topic_problems(formats: Mapping[str, TopicFormat], used: Collection[str]) -> Iterator[Problem]:
+    """Yield a problem for each format whose topic is probably misspelled."""
     for topic in sorted(formats.keys() - set(used)):
-        yield (
+        yield Problem(
             f"formats names the topic {topic!r}, but the service uses only {', '.join(used)}",
             f"correct the name, pass topic={topic!r} to a subscriber, or route an event to it",
         )
@@ -120,12 +116,12 @@ def unread_problems(
     formats: Mapping[str, TopicFormat],
     subscriptions: Sequence[Subscription],
     consumed: Collection[str],
-) -> Iterator[tuple[str, str]]:
-    """Yield a problem and its fix for each subscribed Java event whose topic is not consumed."""
+) -> Iterator[Problem]:
+    """Yield a problem for each subscribed Java event whose topic is not consumed."""
     java = {topic: one for topic, one in formats.items() if isinstance(one, JavaFormat)}
     for one in subscriptions:
         for event in one.event_types:
             topics = [topic for topic, format_ in java.items() if event in format_.java_names]
             if topics and not set(topics).intersection(consumed):
                 problem = f"subscriber {one.name!r} would never receive Java's {event.__name__}"
-                yield problem, f"pass topic={topics[0]!r} to it"
+                yield Problem(problem, f"pass topic={topics[0]!r} to it")

@@ -236,5 +236,5 @@ class InboxGroupMonitor:
         for problem in use.problems(connection):
             if problem not in self._logged:
                 self._logged.add(problem)
-                _logger.warning("%s: %s", problem.problem, problem.fix)
+                _logger.warning("%s", problem)
         use.refresh(connection)

@@ -10,6 +10,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsStartPositions
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import PragmaticError, SubscriptionError
 from pragmatic_ddd_app.declarations.subscription import Subscription
@@ -75,30 +76,32 @@ class JobSubscribers:
             rows = SubscriptionRows(table, self.group)
             rows.add_missing(connection, self._setup.registrations(subscribers))
 
-    def warnings(self, *, asks_broker: bool) -> Iterator[tuple[str, str]]:
+    def warnings(self, *, asks_broker: bool) -> Iterator[Problem]:
         """Yield each way in which a job could still be dropped, with its fix."""
         for recurring in self._setup.recurring.values():
             job = self.classes.get(recurring.event_type)
             if job is not None and not self._subscribers_of(job):
                 problem = f"recurring job {job.event_type} has no subscriber, so it is dropped"
-                yield problem, _DECLARE.format(name=job.__qualname__)
+                yield warning(problem, _DECLARE.format(name=job.__qualname__))
         if getattr(self._messaging.config, "unroutable", None) == "discard":
             problem = (
                 "rabbitmq.unroutable is discard, so the relay of an older release drops a new kind "
                 "of job until a consumer has bound it"
             )
-            yield problem, "set it to fail, or start a new consumer before you enqueue such a job"
+            yield warning(
+                problem, "set it to fail, or start a new consumer before you enqueue such a job"
+            )
         for topic in self._topics_without_position() if asks_broker else ():
             problem = (
                 f"group {self.group} has no position on topic {topic} yet, so it can miss the "
                 "jobs that are published before it has one"
             )
-            yield problem, _START_FIRST
+            yield warning(problem, _START_FIRST)
 
     def log_warnings(self, *, asks_broker: bool) -> None:
         """Log the ``warnings``. Call it before the consumer starts and gets a position."""
-        for problem, fix in self.warnings(asks_broker=asks_broker):
-            _logger.warning("%s: %s", problem, fix)
+        for problem in self.warnings(asks_broker=asks_broker):
+            _logger.warning("%s", problem)
 
     def _topics_without_position(self) -> Sequence[str]:
         manager = self._messaging.inspected

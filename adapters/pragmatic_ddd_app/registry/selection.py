@@ -38,8 +38,11 @@ class Selection:
         choices = _listed(declared) or "none; import their modules, or pass their routers"
         selected = declared - excluded if self.subscribers is None else included
         if self.subscribers is not None and excluded:
-            problem = "pass either subscribers or except_subscribers, not both"
-        elif subscriptions.durable is None:
+            fix = "pass either subscribers or except_subscribers, not both"
+            raise ConfigurationError([fix]).with_fix(
+                fix, command_line="pass either --subscriber or --except-subscriber, not both"
+            )
+        if subscriptions.durable is None:
             problem = (
                 "only durable subscribers can be selected: pass Application(durable=True), and "
                 "create its tables"

@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, offers
 from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.events import BrokerEventManager, SubscriberRegistry
 from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.domain import Job
@@ -155,7 +156,7 @@ class Subscriptions:
     def prepare(self, manager: IEventManager, roles: Collection[str]) -> None:
         """Name the consumed events to an event manager, and register the roles' subscribers."""
         if problems := self.format_problems(roles):
-            raise ConfigurationError([f"{problem}: {fix}" for problem, fix in problems])
+            raise ConfigurationError(list(map(str, problems)))
         self._describe(manager, self.declared)
         if self.durable is not None:  # a start that will fail must not register its subscribers
             self._register_topics(trial := SubscriberRegistry())
@@ -170,7 +171,7 @@ class Subscriptions:
                 _logger.warning("durable.receive is false, so new events stay on the broker")
             self._registered_with = manager
 
-    def format_problems(self, roles: Collection[str]) -> list[tuple[str, str]]:
+    def format_problems(self, roles: Collection[str]) -> list[Problem]:
         """Return each problem of ``formats`` with its fix, if all subscribers are known."""
         formats = self._messaging.formats
         if not (formats and self._messaging.has_broker and "consume" in roles):
@@ -180,7 +181,7 @@ class Subscriptions:
             *unread_problems(formats, self.declared, self.topics(roles, published=False)),
         ]
 
-    def saga_warnings(self, roles: Collection[str]) -> list[tuple[str, str]]:
+    def saga_warnings(self, roles: Collection[str]) -> list[Problem]:
         """Return each attribute that the sagas of these roles would lose or round, with its fix."""
         sagas = [subscription.saga.saga for subscription in self.run_by(roles) if subscription.saga]
         problems = []
@@ -189,11 +190,11 @@ class Subscriptions:
             problems += rounded_fields(saga, self._wiring.engine.dialect)
         return problems
 
-    def read_model_warnings(self, roles: Collection[str]) -> list[tuple[str, str]]:
+    def read_model_warnings(self, roles: Collection[str]) -> list[Problem]:
         """Return each table that a read model of these roles shares, with its fix."""
         names = {subscription.name for subscription in self.run_by(roles) if subscription.tables}
         return [
-            (problem, SHARED_TABLE_FIX)
+            warning(problem, SHARED_TABLE_FIX)
             for name in sorted(names)
             for problem in shared_tables(name, self.declared)
         ]
@@ -209,12 +210,13 @@ class Subscriptions:
             if isinstance(manager, BrokerEventManager):
                 origin = ", ".join(self.topics_of(subscription)) or "its own timers"
             _logger.info("subscriber %r handles %s from %s", subscription.name, events, origin)
-        for problem, fix in java_warnings(self._messaging.formats, self.run_by(roles)):
-            _logger.warning("%s: %s", problem, fix)
-        for problem, fix in (*self.saga_warnings(roles), *self.read_model_warnings(roles)):
-            _logger.warning("%s: %s", problem, fix)
-        for problem, fix in dependency_warnings(self.run_by(roles, excluded), self.declared):
-            _logger.warning("%s: %s", problem, fix)
+        for problem in (
+            *java_warnings(self._messaging.formats, self.run_by(roles)),
+            *self.saga_warnings(roles),
+            *self.read_model_warnings(roles),
+            *dependency_warnings(self.run_by(roles, excluded), self.declared),
+        ):
+            _logger.warning("%s", problem)
         if "consume" in roles and self._messaging.group and not self.declared:
             _logger.warning(
                 "group %s has no subscriber, so this process consumes nothing: pass its routers "

@@ -133,7 +133,7 @@ class DurableRuntime:
         if not self.consumes:
             return
         if problem := self._handlers.slots.problem():
-            _logger.warning("%s: %s", *problem)
+            _logger.warning("%s", problem)
         self.monitor.start()
         self.scheduler.start()
         if self.loading is not None:

@@ -67,8 +67,10 @@ def health_server(
     try:
         server = _Server(host, port, response_for)
     except OSError as error:
-        problem = f"cannot listen on {host}:{port} ({error}): change health_host or health_port"
-        raise ConfigurationError([problem]) from error
+        fix = "change health_host or health_port"
+        raise ConfigurationError([f"cannot listen on {host}:{port} ({error}): {fix}"]).with_fix(
+            fix, command_line="change --health-host or --health-port"
+        ) from error
     with server, contextlib.ExitStack() as stack:
 
         def serve() -> None:

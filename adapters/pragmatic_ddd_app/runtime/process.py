@@ -250,7 +250,7 @@ class Runtime:
     def _validate(self) -> None:
         wiring, roles = self._wiring, self._roles
         if not wiring.sends and (reason := database_problem(wiring.store)):
-            raise ConfigurationError([reason])
+            raise ConfigurationError([str(reason)])
         if roles and wiring.store.has_single_connection:
             problem = (
                 "engine has a single connection (in-memory SQLite or StaticPool), which background "

@@ -86,6 +86,7 @@ _OTHER_SCHEMES = {
     re.compile(r"pyamqps?"): _RABBITMQ,
     re.compile(r"valkeys?|unix|sentinel|(rediss?|valkeys?)[+-](socket|sentinel|cluster)"): _REDIS,
 }
+_WITHOUT_BROKER = "to run subscribers in this process, pass None"
 _HINTS = {
     re.compile(r"grpcs?|rocketmq.?grpcs?"): "for RocketMQ's gRPC proxy, write rocketmq+grpc://",
     re.compile(r"(kafka[+-])?(sasl[_+-])?(ssl|plaintext)|kafkas"): (
@@ -187,10 +188,10 @@ def _parsed(url: object) -> tuple[_Adapter, str]:
     adapter = _ADAPTERS.get(scheme) or _matching(_OTHER_SCHEMES, scheme)
     if adapter is None:
         found = f"{scheme}://" if scheme else describe_missing_scheme(url)
-        hint = _matching(_HINTS, scheme) or "to run subscribers in this process, pass None"
+        hint = _matching(_HINTS, scheme) or _WITHOUT_BROKER
         raise _error(
             f"broker must start with one of {'://, '.join(_ADAPTERS)}://, got {found}; {hint}"
-        )
+        ).with_fix(hint, command_line="" if hint == _WITHOUT_BROKER else None)
     if adapter.address_key == "url":
         return adapter, url
     servers = [

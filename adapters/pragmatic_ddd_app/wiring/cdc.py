@@ -7,6 +7,7 @@ from pragmatic_ddd.application.configuration import (
     LayeredConfigurationSource,
     MappingConfigurationSource,
 )
+from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.application.outbox import ConfirmationLoop, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.config import checked_mode
 from pragmatic_ddd.errors import ConfigurationError
@@ -64,21 +65,21 @@ def largest_record_bytes(manager: object) -> int:
     return body_bytes + _HEADROOM_BYTES
 
 
-def broker_problem(manager: object) -> str | None:
+def broker_problem(manager: object) -> Problem | None:
     """Return why no connector can replace this event manager, if so."""
     if _is_kafka(manager):
         return None
-    return (
-        f"change data capture needs Kafka, got {type(manager).__name__}: pass "
-        f'broker="kafka://...", or {_WAYS_OUT}'
+    return Problem(
+        f"change data capture needs Kafka, got {type(manager).__name__}",
+        f'pass broker="kafka://...", or {_WAYS_OUT}',
     )
 
 
-def database_problem(store: SqlAlchemyOutboxStore) -> str | None:
+def database_problem(store: SqlAlchemyOutboxStore) -> Problem | None:
     """Return why no connector can read this store's database, if so."""
     if store.engine.dialect.name != "sqlite":
         return None
-    return f"change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite: {_WAYS_OUT}"
+    return Problem("change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite", _WAYS_OUT)
 
 
 def connector_for(
@@ -91,7 +92,7 @@ def connector_for(
     """
     manager: Any = messaging.inspected  # importing KafkaEventManager requires its client
     if problem := database_problem(store) or broker_problem(manager):
-        raise ConfigurationError([problem])
+        raise ConfigurationError([str(problem)])
     from pragmatic_ddd_cdc import CdcConfig, CdcConnector  # needs the kafka extra
 
     return CdcConnector(

@@ -161,7 +161,7 @@ class Wiring:
     def _new_store(self, archive: sa.Table | None, mode: OutboxMode) -> SqlAlchemyOutboxStore:
         reason = self.messaging.broker and cdc.broker_problem(self.messaging.inspected)
         if reason and mode is not OutboxMode.RELAY:
-            raise ConfigurationError([reason])
+            raise ConfigurationError([str(reason)])
         store = SqlAlchemyOutboxStore(
             self.engine,
             outbox_table(self.metadata),

@@ -104,11 +104,14 @@ class ResendReviewer:
         descriptions = [repeat.description for repeat in repeats]
         if repeats and not allow_repeats:
             safe_since = max(repeat.safe_since for repeat in repeats)
+            fix = "pass allow_repeats=True"
             advice = (
                 f"nothing was resent: it is safe to resend since {safe_since.isoformat()}; "
-                "to resend the whole range anyway, pass allow_repeats=True"
+                f"to resend the whole range anyway, {fix}"
             )
-            raise ConfigurationError([*descriptions, *warnings, advice])
+            raise ConfigurationError([*descriptions, *warnings, advice]).with_fix(
+                fix, command_line="pass --allow-repeats"
+            )
         if self.consumers.has_broker and (old := self.transactions.read(self._count_old)):
             warnings.append(
                 f"the range has {counted(old, 'event')} older than {_DEFAULT_RETENTION.days} days, "

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
@@ -78,8 +79,8 @@ def _id_increment(connection: sa.Connection) -> int:
     return int(connection.exec_driver_sql("SELECT @@auto_increment_increment").scalar_one())
 
 
-def unknown_events_problem(model: ReadModel, history: History) -> tuple[str, str] | None:
-    """Return the problem and its fix, if a load would leave out events under former names."""
+def unknown_events_problem(model: ReadModel, history: History) -> Problem | None:
+    """Return a warning if a load would leave out events under former names."""
     names = sorted(history.unknown_events.difference(model.served_elsewhere))
     if not names:
         return None
@@ -88,4 +89,4 @@ def unknown_events_problem(model: ReadModel, history: History) -> tuple[str, str
         "if one was renamed, add its old name to the event's aliases, or read models will lack "
         "it; if no read model needs it, add the name to durable.served-elsewhere"
     )
-    return problem, fix
+    return warning(problem, fix)

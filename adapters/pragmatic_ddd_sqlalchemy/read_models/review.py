@@ -200,8 +200,8 @@ def _history_warnings(model: ReadModel, history: History) -> Iterator[str]:
             f"about {history.missing_ids} row ids are missing between the {stored} stored events. "
             "If those events were purged or deleted, their effects are lost"
         )
-    if problem := unknown_events_problem(model, history):
-        yield "; ".join(problem)
+    if unknown := unknown_events_problem(model, history):
+        yield f"{unknown.problem}; {unknown.fix}"
 
 
 def _content_warnings(snapshot: Snapshot, rows: Mapping[str, int]) -> Iterator[str]:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 import sqlalchemy as sa
 from sqlalchemy.orm import class_mapper
 
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.domain.annotations import annotations_of
 
@@ -35,19 +36,21 @@ _MYSQL_ROUNDING = {
 }
 
 
-def unmapped_fields(saga: type[Saga]) -> list[tuple[str, str]]:
-    """Return a problem and its fix for each such attribute that the class declares or assigns."""
+def unmapped_fields(saga: type[Saga]) -> list[Problem]:
+    """Return a warning for each such attribute that the class declares or assigns."""
     names = {
         name
         for owner in saga.__mro__
         if owner.__module__.partition(".")[0] not in _LIBRARIES
         for name in _possible_fields(owner)
     }
-    return [(_problem(saga, name), _FIX) for name in sorted(names) if _is_unmapped(saga, name)]
+    return [
+        warning(_problem(saga, name), _FIX) for name in sorted(names) if _is_unmapped(saga, name)
+    ]
 
 
-def rounded_fields(saga: type[Saga], dialect: sa.Dialect) -> Iterator[tuple[str, str]]:
-    """Yield a problem and its fix for each number that this database rounds by default."""
+def rounded_fields(saga: type[Saga], dialect: sa.Dialect) -> Iterator[Problem]:
+    """Yield a warning for each number that this database rounds by default."""
     if dialect.name not in ("mysql", "mariadb"):
         return
     for name, column in class_mapper(saga, configure=False).columns.items():
@@ -61,7 +64,8 @@ def rounded_fields(saga: type[Saga], dialect: sa.Dialect) -> Iterator[tuple[str,
                 f"{saga.__qualname__}.{name} is declared as {type_name} without a precision, "
                 f"which MySQL and MariaDB round to {precision}"
             )
-            yield problem, f"use a type such as {better_type}, and alter the column in a migration"
+            fix = f"use a type such as {better_type}, and alter the column in a migration"
+            yield warning(problem, fix)
 
 
 def warn_of_unmapped_values(instance: object) -> None:

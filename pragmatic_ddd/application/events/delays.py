@@ -17,15 +17,17 @@ class DelayLimitation:
     Attributes:
         effect: What happens to a subscriber, as in ``runs immediately, because ...``.
         fix: How to get a reliable delay.
+        setting: The key of the delay setting that the event manager reads, if it has one.
     """
 
     effect: str
     fix: str
+    setting: str | None = None
 
     @classmethod
     def unset(cls, key: str) -> "DelayLimitation":
         """Return the limitation of an event manager whose delay setting is zero."""
-        return cls(f"runs immediately, because {key} is not set or is 0", f"set {key}")
+        return cls(f"runs immediately, because {key} is not set or is 0", f"set {key}", key)
 
     def problems(self, codes: Iterable[str]) -> list[str]:
         """Describe the effect on each of these delayed subscribers."""

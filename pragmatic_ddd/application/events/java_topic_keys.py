@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 import attrs
 
 from pragmatic_ddd.application.configuration.sources import keys_of, origin_of
+from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
@@ -36,14 +37,12 @@ class JavaTopicKey:
     is_replaced: bool
 
     @property
-    def problem(self) -> str:
-        """What is wrong, if the key is not replaced."""
-        return f"setting {self.key}{self.origin} is ignored, because only Java reads this form"
-
-    @property
-    def fix(self) -> str:
-        """What to do about it."""
-        return f"to use its topic, set {self.replacement}"
+    def problem(self) -> Problem:
+        """The warning for a key that is not replaced."""
+        return warning(
+            f"setting {self.key}{self.origin} is ignored, because only Java reads this form",
+            f"to use its topic, set {self.replacement}",
+        )
 
 
 def java_topic_keys(

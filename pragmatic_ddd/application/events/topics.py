@@ -81,7 +81,7 @@ class ConfigurableTopicResolver:
         java_keys = list(java_topic_keys(self.source, event_types))
         for each in java_keys:
             if not each.is_replaced:
-                _logger.warning("%s: %s", each.problem, each.fix)
+                _logger.warning("%s", each.problem)
         valid = [f"{_PREFIX}.{each.event_type}" for each in event_types]
         self._warn_of_near_misses([*valid, *(each.key for each in java_keys)])
         for event_type in event_types:

@@ -13,7 +13,14 @@ import sqlalchemy as sa
 from attrs import validators
 
 from pragmatic_ddd.application.arguments import of_type, safe_repr
-from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, warning
+from pragmatic_ddd.application.diagnosis import (
+    Finding,
+    Problem,
+    Severity,
+    counted,
+    problem_of,
+    warning,
+)
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
@@ -24,7 +31,7 @@ from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
-from pragmatic_ddd_sqlalchemy.errors import DDL, translated
+from pragmatic_ddd_sqlalchemy.errors import DDL, is_permission_error, translated
 from pragmatic_ddd_sqlalchemy.operations.doctor import (
     delivery_checks,
     row_checks,
@@ -33,7 +40,7 @@ from pragmatic_ddd_sqlalchemy.operations.doctor import (
 )
 from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import CheckSkippedError
 from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
-from pragmatic_ddd_sqlalchemy.schema import validate_schema
+from pragmatic_ddd_sqlalchemy.schema import schema_problems
 from pragmatic_ddd_sqlalchemy.store.cdc import RELEASE_ADVICE
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DURABLE_DDL, RATE_LIMIT_DDL, READ_MODEL_DDL
@@ -191,7 +198,7 @@ class DatabaseChecks:
         try:
             return self.read(work, *arguments)
         except OutboxStoreError as error:
-            if server_checks.is_permission_error(error):
+            if is_permission_error(error):
                 raise CheckSkippedError("this user may not read the durable tables") from error
             raise
 
@@ -215,7 +222,7 @@ class DatabaseChecks:
                 reason = self._why_unreadable
             else:
                 problems.append(_incomplete(error, is_essential=name in _ESSENTIAL))
-        findings = tuple(Finding(check=name, **attrs.asdict(one)) for one in problems)
+        findings = tuple(Finding.of(name, problem) for problem in problems)
         return CheckResult(check=name, findings=findings, skip_reason=reason)
 
     def _run_on(self, pool: StorePool, work: Callable[[sa.Engine], T]) -> T:
@@ -250,14 +257,18 @@ class DatabaseChecks:
             return
         for table in self._all_tables():
             try:
-                self._run_on(self._pool, functools.partial(validate_schema, table=table))
-                yield from self.read(server_checks.index_problems, table)
-            except OutboxSchemaError as error:
-                if table is self.store.table:
+                problems = self._table_problems(table)
+                if problems and table is self.store.table:
                     self._why_unreadable = _UNREADABLE
-                yield from map(_schema_problem, error.problems)
+                yield from problems or self.read(server_checks.index_problems, table)
             except OutboxStoreError as error:
                 yield _incomplete(error, is_essential=True)
+
+    def _table_problems(self, table: sa.Table) -> list[Problem]:
+        try:
+            return self._run_on(self._pool, functools.partial(schema_problems, table=table))
+        except OutboxSchemaError as error:  # its own fix is for Python code
+            return [attrs.evolve(problem_of(error, default_fix=_CREATE), fix=_CREATE)]
 
     def _grants(self) -> Iterator[Problem]:
         yield from self.read(server_checks.read_only_problems)
@@ -335,7 +346,7 @@ class DatabaseChecks:
 
     def _unconfirmed(self) -> list[Problem]:
         (lag,) = self.read(lambda connection: [self.store.cdc.lag(connection)])
-        events = row_checks.counted(lag.unconfirmed, "event")
+        events = counted(lag.unconfirmed, "event")
         if lag.unconfirmed and self.config is not None and self.store.mode is OutboxMode.RELAY:
             problem = f"the mode is relay, which could overtake {events} stored in cdc mode"
             return [Problem(problem, RELEASE_ADVICE)]
@@ -377,15 +388,6 @@ def _if_exists(table: sa.Table, connection: sa.Connection) -> Iterator[sa.Table]
 
 def _needs_application() -> Iterable[Problem]:
     raise CheckSkippedError("needs --app")
-
-
-def _schema_problem(text: str) -> Problem:
-    problem, is_missing, _ = text.partition(": create it with")
-    if is_missing:
-        return Problem(problem, _CREATE)
-    if text.startswith(("the connection uses", "the outbox requires", "the database encoding")):
-        return Problem(text, "change the URL or the server accordingly")
-    return Problem(text, "migrate the table to the definition that `pragmatic-ddd schema` prints")
 
 
 def _incomplete(error: OutboxStoreError, *, is_essential: bool) -> Problem:

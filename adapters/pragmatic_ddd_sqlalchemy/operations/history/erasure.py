@@ -120,10 +120,11 @@ class Erasure:
 
     def _check_finished(self, found: AggregateRows, outcome: str) -> None:
         if not self.discards_unfinished and (unfinished := _unfinished(found)):
+            fix = "pass discard_unfinished=True"
             raise UnfinishedWorkError(
                 f"{self._subject} has unfinished work, so {outcome}: {'; '.join(unfinished)}. "
-                "Erase again when it has finished, or pass discard_unfinished=True"
-            )
+                f"Erase again when it has finished, or {fix}"
+            ).with_fix(fix, command_line="pass --discard-unfinished")
 
     def _report(self, found: AggregateRows) -> ErasureReport:
         tables = self.search.timers.tables

@@ -69,7 +69,7 @@ def test_the_warning_states_how_many_connections_one_subscriber_gets(subscribers
     engine = sa.create_engine("postgresql+psycopg://", pool_size=15, max_overflow=0)
     slots = ConnectionSlots(engine, {str(number): 8 for number in range(subscribers)})
 
-    assert f"at most {handlers} per subscriber" in slots.problem()[0]
+    assert f"at most {handlers} per subscriber" in slots.problem().problem
     with contextlib.ExitStack() as stack:
         for count in range(handlers):
             assert slots._may_take("0", Counter(["0"] * count), 0)
