@@ -27,15 +27,11 @@ from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.deliveries.claims import QUEUES_PER_WORKER
 from pragmatic_ddd_sqlalchemy.deliveries.doubtful_claims import DoubtfulClaims
-from pragmatic_ddd_sqlalchemy.deliveries.late_events import (
-    FirstDelivery,
-    first_deliveries,
-    late_in_batch,
-)
-from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery, NewQueue
+from pragmatic_ddd_sqlalchemy.deliveries.late_events import first_deliveries, late_in_batch
+from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
 from pragmatic_ddd_sqlalchemy.dialects import delivery_sql
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import column_names
 from pragmatic_ddd_sqlalchemy.dialects.dialect import render
 from pragmatic_ddd_sqlalchemy.dialects.replanned_sql import ReplannedSql
 from pragmatic_ddd_sqlalchemy.durable.rows import ClaimRow, DeliveryReference, claimed_delivery
@@ -120,9 +116,9 @@ class SingleStatements:
         given = [name for name in column_names(NewDelivery) if name not in _COMPUTED_COLUMNS]
         fragments = {
             "was_sent": "false" if outbox is None else delivery_sql.WAS_SENT,
-            "new_queues": _source(tables.queues, column_names(NewQueue), ":queues"),
-            "new_deliveries": _source(tables.deliveries, [*given, "seq", "due_at"], ":deliveries"),
-            "first_deliveries": _source(tables.deliveries, column_names(FirstDelivery), ":first"),
+            "new_queues": _source("{queues}", ":queues"),
+            "new_deliveries": _source("{deliveries}", ":deliveries"),
+            "first_deliveries": _source("{deliveries}", ":first"),
             "given_columns": ", ".join(given),
             "claim_columns": ", ".join(column_names(ClaimRow)),
             "suspension_marker": suspension_marker(lease),
@@ -243,8 +239,9 @@ class SingleStatements:
         return released
 
 
-def _source(table: sa.Table, columns: Sequence[str], parameter: str) -> str:
-    return BatchSql(table).source("postgresql", " ".join(columns)).replace(":batch", parameter)
+def _source(table: str, parameter: str) -> str:
+    """Read a batch as rows of a table. Listing the columns would make the statement too long."""
+    return f"json_populate_recordset(CAST(NULL AS {table}), CAST({parameter} AS json)) AS b"
 
 
 def _subscriptions_for(group: Group, event_types: Collection[str]) -> str:

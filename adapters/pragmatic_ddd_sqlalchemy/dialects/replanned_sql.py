@@ -28,7 +28,7 @@ SELECT tables.sizes, result.* FROM tables LEFT JOIN result ON true
 """
 _HAS_CURRENT_PLAN = "(SELECT sizes FROM tables) = CAST(:sizes AS text)"
 _TABLE_NAME = "pg_typeof(CAST(NULL AS {table}))"
-_SPACED_PUNCTUATION = re.compile(r" ?([(),=]) ?")
+_SPACED_PUNCTUATION = re.compile(r" ?([(),=<>+]) ?")
 
 
 class _Plan(NamedTuple):

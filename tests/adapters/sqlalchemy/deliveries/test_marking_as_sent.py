@@ -36,6 +36,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, labels
 from tests.adapters.sqlalchemy.durable.workflow import Parcel
+from tests.adapters.sqlalchemy.statements import statements_of
 
 pytestmark = on_postgresql
 
@@ -201,6 +202,13 @@ def test_marking_reads_no_other_outbox_rows(store, outbox, engine, database):
 
     assert set(outbox_statuses(database)) == {"SENT"}
     assert 0 < sum(rows_read) < 10
+
+
+def test_the_statement_fits_the_cache_of_psycopg(store, outbox, engine):
+    with statements_of(engine) as statements:
+        store.store(claimed_events(outbox, "a1"))
+
+    assert len(next(filter(is_marking, statements))) <= 4096
 
 
 @pytest.fixture
