@@ -26,6 +26,7 @@ SELECT subscriber, event_type, delay_ms, is_ordered, depends_on, is_paused, prob
     {now} AS clock
 FROM {table} WHERE consumer_group = :group
 """
+_READ_KEYS = "SELECT subscriber, event_type FROM {table} WHERE consumer_group = :group"
 
 
 @attrs.frozen
@@ -118,6 +119,7 @@ class SubscriptionRows:
         self._table = table
         self._group = group
         self._read = TableSql.portable(table, _READ)
+        self._read_keys = TableSql.portable(table, _READ_KEYS)
 
     def read(self, connection: sa.Connection) -> Group:
         """Return the group's subscriptions, without locking them."""
@@ -153,11 +155,15 @@ class SubscriptionRows:
             elif any(row.get(name) != value for name, value in options.items()):
                 self._update(connection, self._has_key([key_of(registration)]), options)
 
-    def add_missing(self, connection: sa.Connection, registrations: Iterable[Registration]) -> None:
+    def add_missing(self, connection: sa.Connection, registrations: Sequence[Registration]) -> None:
         """Insert the missing subscriptions, and change no other.
 
         Unlike ``register``, it tolerates a concurrent insert, so it suits a business transaction.
         """
+        # Every commit of a job gets here, and almost none has anything to insert.
+        found = self._read_keys.on(connection).execute(connection, {"group": self._group})
+        if set(map(tuple, found.all())).issuperset(map(key_of, registrations)):
+            return
         group = self.read(connection)
         rows = [
             {
