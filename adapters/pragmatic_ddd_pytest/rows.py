@@ -196,6 +196,7 @@ class Transactions:
     rows: RecordedRows
     table: sa.Table
     has_writing_ctes: bool = False  # such statements would read the database's clock
+    uses_mysql_statements: bool = False  # so would these
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:
         engine = self.rows.outbox_store.engine

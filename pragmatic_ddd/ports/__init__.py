@@ -45,6 +45,7 @@ from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import (
     IGuardedStore,
     IListeningStore,
+    ILoneClaimStore,
     IModalStore,
     INotifyingStore,
     IOutboxOperations,
@@ -132,6 +133,7 @@ __all__ = [
     "ILifecycle",
     "IListQuery",
     "IListeningStore",
+    "ILoneClaimStore",
     "IModalStore",
     "INotifyingStore",
     "IOneQuery",

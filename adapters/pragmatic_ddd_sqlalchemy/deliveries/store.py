@@ -27,7 +27,9 @@ from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.claims import Claimer
 from pragmatic_ddd_sqlalchemy.deliveries.deduplication import Deduplicator
+from pragmatic_ddd_sqlalchemy.deliveries.drained_queues import DrainedQueues, may_be_drained
 from pragmatic_ddd_sqlalchemy.deliveries.failure_streaks import consecutive_failures
+from pragmatic_ddd_sqlalchemy.deliveries.lone_events import LoneEvents
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair, Wake
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.single_statements import Polled, SingleStatements
@@ -98,6 +100,11 @@ class SqlAlchemyDeliveryStore:
             if transactions.has_writing_ctes
             else None
         )
+        self._lone_events: LoneEvents | None = None
+        self._drained_queues: DrainedQueues | None = None
+        if transactions.uses_mysql_statements:
+            self._lone_events = LoneEvents(tables, outbox, self._appender)
+            self._drained_queues = DrainedQueues(tables)
         self._claimer = Claimer(
             tables,
             self._subscriptions,
@@ -136,8 +143,8 @@ class SqlAlchemyDeliveryStore:
         self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
     ) -> Stored:
         deadline = self._deadline()
-        stored = self._store_in_one_statement(events, requests) or self._write(
-            lambda connection, group: self._append(connection, group, events, requests)
+        stored = self._store_in_one_statement(events, requests) or self._write_retrying(
+            lambda connection: self._store_in_transaction(connection, events, requests)
         )
         for queue in stored.queues:
             queue.deadline = deadline
@@ -182,7 +189,7 @@ class SqlAlchemyDeliveryStore:
 
     def release(self, queues: Sequence[ClaimedQueue]) -> Sequence[ClaimedQueue]:
         with self._outages.watching():
-            released = self._release_in_one_statement(queues)
+            released = self._release_without_transaction(queues)
             others = [queue for queue in queues if queue not in released]
             return self._write(functools.partial(self._release, queues=others)) if others else []
 
@@ -265,8 +272,7 @@ class SqlAlchemyDeliveryStore:
         self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
     ) -> Stored | None:
         statements = self._statements
-        group = self._subscriptions.last_read
-        if statements is None or group is None or group.missing(self._declared.values()):
+        if statements is None or (group := self._expected_group()) is None:
             return None
         try:
             appended = self._transactions.single(
@@ -282,6 +288,24 @@ class SqlAlchemyDeliveryStore:
         for claim in appended.marked:
             claim.is_marked = True
         return appended.stored
+
+    def _store_in_transaction(
+        self,
+        connection: sa.Connection,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+    ) -> Stored:
+        stored = None
+        if self._lone_events is not None and (group := self._expected_group()) is not None:
+            stored = self._lone_events.store(connection, group, events, requests)
+        return stored or self._append(
+            connection, self._subscriptions.read(connection), events, requests
+        )
+
+    def _expected_group(self) -> Group | None:
+        """Return the subscriptions as last read, unless some of them must be restored."""
+        group = self._subscriptions.last_read
+        return None if group is None or group.missing(self._declared.values()) else group
 
     def _append(
         self,
@@ -324,15 +348,29 @@ class SqlAlchemyDeliveryStore:
 
         return self._transactions.write(claim)
 
-    def _release_in_one_statement(self, queues: Sequence[ClaimedQueue]) -> set[ClaimedQueue]:
+    def _release_without_transaction(self, queues: Sequence[ClaimedQueue]) -> set[ClaimedQueue]:
         plain = [
             queue for queue in queues if not (queue.result or queue.unmarked or queue.is_probe)
         ]
+        if self._drained_queues is not None:
+            return self._release_drained(self._drained_queues, plain)
         if self._statements is None or not plain:
             return set()
         return set(
             self._transactions.single(functools.partial(self._statements.release, queues=plain))
         )
+
+    def _release_drained(
+        self, statements: DrainedQueues, queues: Sequence[ClaimedQueue]
+    ) -> set[ClaimedQueue]:
+        # Claiming these queues has read or verified their subscriptions.
+        group = self._subscriptions.last_read
+        if group is None or not (finished := may_be_drained(group, queues)):
+            return set()
+        released = self._transactions.single(functools.partial(statements.release, queues=finished))
+        for queue in released:
+            queue.is_drained = True
+        return set(released)
 
     def _release(
         self, connection: sa.Connection, group: Group, queues: Sequence[ClaimedQueue]
@@ -375,13 +413,16 @@ class SqlAlchemyDeliveryStore:
         )
 
     def _write(self, work: Callable[[sa.Connection, Group], T]) -> T:
+        return self._write_retrying(
+            lambda connection: work(connection, self._subscriptions.read(connection))
+        )
+
+    def _write_retrying(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work``, and again if another process has just inserted one of its rows."""
         retries = 0
         while True:
             try:
-                return self._transactions.write(
-                    lambda connection: work(connection, self._subscriptions.read(connection))
-                )
+                return self._transactions.write(work)
             except OutboxStoreError as error:
                 retries += 1
                 if retries > _MAX_DUPLICATE_RETRIES or not is_unique_violation(error.__cause__):

@@ -55,6 +55,10 @@ class ITransactions(IWriteTransactions, Protocol):
     def has_writing_ctes(self) -> bool:
         """Whether one statement may change several tables."""
 
+    @property
+    def uses_mysql_statements(self) -> bool:
+        """Whether the short statements for MySQL and MariaDB may be used."""
+
     def read(self, work: Callable[[sa.Connection], T]) -> T: ...
 
     def single(self, work: Callable[[sa.Connection], T]) -> T: ...
@@ -72,6 +76,7 @@ class DeliveryTransactions:
         self._timeout = _timeout(lease)
         self._idle_seconds = _idle_seconds(lease)
         is_mysql = engine.dialect.name in ("mysql", "mariadb")
+        self.uses_mysql_statements = is_mysql
         begin_limited = functools.partial(begin_on_mysql, seconds=self._idle_seconds)
         self._inner = StoreTransactions(
             engine,
@@ -101,7 +106,10 @@ class DeliveryTransactions:
             return self._limited(lambda: self._inner.read(work))
 
     def single(self, work: Callable[[sa.Connection], T]) -> T:
-        """Run ``work`` that executes one statement, which must not rely on the planner settings."""
+        """Run ``work`` of which only the last statement writes or locks, without a transaction.
+
+        It must not rely on the planner settings.
+        """
         with self._slots:
             return self._limited(lambda: self._inner.single(work, otherwise=self._write))
 

@@ -149,12 +149,14 @@ class DueClaim:
     Attributes:
         lane: The coordinator holds it until it calls ``claimed`` or ``abandon`` on the queue.
         ids: The rows to claim, read under the queue's lock.
+        first: The message in the first of these rows.
         is_expired: Whether the lane's ``give_up_at`` has passed.
         is_contended: Whether a relay may have taken the messages.
     """
 
     lane: Lane
     ids: Sequence[int]
+    first: StoredMessage
     is_expired: bool
     is_contended: bool
 
@@ -197,6 +199,7 @@ class _ClaimSchedule:
                     DueClaim(
                         lane=lane,
                         ids=ids,
+                        first=lane.waiting[0],
                         is_expired=now >= lane.give_up_at,
                         is_contended=lane.is_contended,
                     )

@@ -43,7 +43,7 @@ from pragmatic_ddd.application.threads import join_all, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, PragmaticError
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
-from pragmatic_ddd.ports.outbox import IGuardedStore, IOutboxStore
+from pragmatic_ddd.ports.outbox import IGuardedStore, ILoneClaimStore, IOutboxStore
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim, current_claims
 from pragmatic_ddd.ports.outbox_message import (
     ClaimedMessage,
@@ -507,8 +507,7 @@ class Coordinator:
         claims: dict[tuple[str, str], list[ClaimedMessage]] = {}
         taken: frozenset[int] = frozenset()
         try:
-            rows = [row for request in wanted for row in request.ids]
-            for claimed in self.store.claim(rows, lease=self.config.lease):
+            for claimed in self._claim_rows(wanted):
                 claims.setdefault(claimed.message.aggregate, []).append(claimed)
             taken = self._taken_by_others(
                 row
@@ -522,6 +521,15 @@ class Coordinator:
             # After a failover, a row id can belong to another aggregate, which no lane would send.
             for unwanted in claims.values():
                 self._unwritten.untried += unwanted
+
+    def _claim_rows(self, wanted: Sequence[DueClaim]) -> list[ClaimedMessage]:
+        rows = [row for request in wanted for row in request.ids]
+        first = wanted[0].first
+        if rows == [first.id] and offers(self.store, ILoneClaimStore):
+            claimed = self.store.claim_lone(first, lease=self.config.lease)
+            if claimed is not None:
+                return claimed
+        return self.store.claim(rows, lease=self.config.lease)
 
     def _taken_by_others(self, rows: Iterable[int]) -> frozenset[int]:
         """Return the rows not worth waiting for, because a relay has taken or will retry them."""

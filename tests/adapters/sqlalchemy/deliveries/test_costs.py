@@ -106,7 +106,7 @@ def test_statements_for_an_event_that_is_claimed_on_insert(warm_store, engine):
         finish(warm_store, [queue])
         assert queue.is_drained
 
-    expected = {"postgresql": 3, "mysql": 26, "sqlite": 14}
+    expected = {"postgresql": 3, "mysql": 6, "sqlite": 14}
     assert count_statements(engine, handle) == expected[engine.dialect.name]
 
 
@@ -118,7 +118,7 @@ def test_statements_for_a_batch_that_is_claimed_later(warm_store, engine):
         assert len(queues) == 3
         warm_store.release(queues)
 
-    expected = {"postgresql": 3, "mysql": 30, "sqlite": 18}
+    expected = {"postgresql": 3, "mysql": 18, "sqlite": 18}
     assert count_statements(engine, store_claim_and_release) == expected[engine.dialect.name]
 
 
@@ -130,7 +130,7 @@ def test_statements_for_an_idle_poll_of_30_subscribers(warm_store, engine):
 
     count = count_statements(engine, lambda _: warm_store.claim(requests))
 
-    assert count == {"postgresql": 1, "mysql": 7, "sqlite": 3}[engine.dialect.name]
+    assert count == {"postgresql": 1, "mysql": 3, "sqlite": 3}[engine.dialect.name]
 
 
 @on_postgresql
