@@ -58,6 +58,9 @@ class JobSubscribers:
         self._messaging = messaging
         self._lock = threading.Lock()
         self._checked: set[str] = set()  # subscribers are never removed
+        # Shared by all commits, because it keeps its compiled statements.
+        table = setup.tables.subscriptions
+        self._rows = None if self.group is None else SubscriptionRows(table, self.group)
 
     def check(self, event_types: Collection[str]) -> None:
         for name in event_types:
@@ -67,14 +70,12 @@ class JobSubscribers:
 
     def register(self, connection: sa.Connection, event_types: Collection[str]) -> None:
         jobs = [self.classes[name] for name in event_types if name in self.classes]
-        if not jobs or self.group is None:
+        if not jobs or self._rows is None:
             return
         subscribers = [subscriber for job in jobs for subscriber in self._subscribers_of(job)]
-        table = self._setup.tables.subscriptions
         # Each commit looks, because an earlier one may be rolled back, or a subscriber removed.
-        with translated(connection, table):
-            rows = SubscriptionRows(table, self.group)
-            rows.add_missing(connection, self._setup.registrations(subscribers))
+        with translated(connection, self._setup.tables.subscriptions):
+            self._rows.add_missing(connection, self._setup.registrations(subscribers))
 
     def warnings(self, *, asks_broker: bool) -> Iterator[Problem]:
         """Yield each way in which a job could still be dropped, with its fix."""
