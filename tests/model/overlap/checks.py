@@ -1,0 +1,112 @@
+"""Checks the guarantees against the tables, once all work has finished."""
+
+from collections.abc import Iterator
+
+from tests.model.overlap.database import Rows
+from tests.model.overlap.operations import POSTPONED_EVENT, Ledger
+from tests.model.overlap.system import DEPENDENT, MAIN, RENAMED, Setup
+
+_ERASED_PAYLOADS = (None, '"(erased)"')
+
+
+class Outcome:
+    """The final rows of a schedule, and what its operations have promised."""
+
+    def __init__(self, setup: Setup, ledger: Ledger, rows: Rows) -> None:
+        self._setup = setup
+        self._ledger = ledger
+        self._rows = rows
+        self._effects = [(row.subscriber, row.number) for row in rows["overlap_effect"]]
+        self._outbox = {int(row.message_id): row.status for row in rows["outbox_message"]}
+        self._statuses = {
+            (MAIN if row.subscriber == RENAMED else row.subscriber, int(row.message_id)): row.status
+            for row in rows["durable_delivery"]
+        }
+        self._is_erased = ledger.effects_at_erasure is not None
+
+    def violations(self) -> list[str]:
+        return [
+            *self._unfinished_work(),
+            *self._lost_events(),
+            *self._wrong_effects(),
+            *self._wrong_order(),
+            *self._wrong_skips(),
+            *self._wrong_timers(),
+            *self._incomplete_erasure(),
+        ]
+
+    def _unfinished_work(self) -> Iterator[str]:
+        for (subscriber, number), status in self._statuses.items():
+            if status not in ("DONE", "SKIPPED"):
+                yield f"event {number} stays {status} for {subscriber}"
+        for number, status in self._outbox.items():
+            if status not in ("SENT", "SKIPPED"):
+                yield f"event {number} stays {status} in the outbox"
+        for queue in self._rows["durable_queue"]:
+            yield f"a queue of {queue.subscriber} remains"
+
+    def _lost_events(self) -> Iterator[str]:
+        ledger = self._ledger
+        optional = set(ledger.cancelled | ledger.replaced)
+        if self._is_erased:  # an event that is erased in a timer or the outbox gets no delivery
+            optional |= ledger.accepted - self._outbox.keys() & ledger.earlier
+            optional |= {number for number, status in self._outbox.items() if status == "SKIPPED"}
+        for number in sorted(ledger.accepted - optional):
+            for subscriber in self._setup.subscribers:
+                if (subscriber, number) not in self._statuses:
+                    yield f"event {number} is lost for {subscriber}"
+
+    def _wrong_effects(self) -> Iterator[str]:
+        if len(self._statuses) < len(self._rows["durable_delivery"]):
+            yield "an event is stored under both names of the renamed subscriber"
+        for effect in sorted({*self._statuses, *self._effects}):
+            status = self._statuses.get(effect)
+            count = self._effects.count(effect)
+            if count != (1 if status == "DONE" else 0):
+                subscriber, number = effect
+                yield f"event {number} is {status} for {subscriber}, with {count} effect(s)"
+
+    def _wrong_order(self) -> Iterator[str]:
+        for subscriber in self._setup.subscribers:
+            numbers = [number for name, number in self._effects if name == subscriber]
+            if self._setup.is_versioned and numbers != sorted(numbers):
+                yield f"{subscriber} has handled the events in the order {numbers}"
+        for index, (subscriber, number) in enumerate(self._effects):
+            is_early = (MAIN, number) in self._effects[index:]
+            if subscriber == DEPENDENT and is_early:
+                yield f"the dependent has handled event {number} first"
+
+    def _wrong_skips(self) -> Iterator[str]:
+        for number in self._ledger.skipped:
+            if self._statuses.get((MAIN, number)) != "SKIPPED":
+                yield f"the skip of event {number} was counted, but not applied"
+        if self._is_erased:
+            return
+        allowed = set(self._ledger.skipped)
+        if "latest_only" in self._setup.options:
+            allowed |= self._ledger.accepted - {max(self._ledger.accepted)}
+        for (subscriber, number), status in self._statuses.items():
+            if status == "SKIPPED" and not (subscriber == MAIN and number in allowed):
+                yield f"event {number} was skipped for {subscriber} without a cause"
+
+    def _wrong_timers(self) -> Iterator[str]:
+        for number in self._outbox.keys() & {POSTPONED_EVENT, *self._ledger.cancelled}:
+            yield f"the timer of event {number} has fired, although it is cancelled or not due"
+        waiting = {int(row.message_id) for row in self._rows["durable_timer"] if row.fire_at}
+        for number in waiting - {POSTPONED_EVENT}:
+            yield f"the timer of event {number} remains"
+        if self._ledger.replaced and not self._is_erased and POSTPONED_EVENT not in waiting:
+            yield "the postponed timer is lost"
+
+    def _incomplete_erasure(self) -> Iterator[str]:
+        """Only the events of the starting state count, because others may be newer than it."""
+        ledger = self._ledger
+        if ledger.effects_at_erasure is None:
+            return
+        for table in ("outbox_message", "durable_delivery"):
+            for row in self._rows[table]:
+                if int(row.message_id) in ledger.earlier and row.payload not in _ERASED_PAYLOADS:
+                    yield f"the payload of event {int(row.message_id)} remains in {table}"
+        for subscriber, number in set(self._effects) - ledger.effects_at_erasure:
+            if number in ledger.earlier:
+                yield f"{subscriber} has handled event {number} after its erasure"
