@@ -97,6 +97,7 @@ class DeliveryMove:
         self.connection.execute(
             sa.delete(queues).where(belongs_to(queues, [*self.targets, *requeued]))
         )
+        self._lock_unfinished([*self.targets, *requeued])
         if is_merge:
             for page in self._pages(self._ids(self.targets, DeliveryStatus)):
                 on_progress(self._drop_duplicates(page, report))
@@ -119,6 +120,16 @@ class DeliveryMove:
         if is_merge:
             self._find_overtaken(requeued, report)
         return report
+
+    def _lock_unfinished(self, keys: Iterable[SubscriberKey]) -> None:
+        """Wait for handlers that have outlived their lease, whose deliveries may still finish."""
+        table = self.tables.deliveries
+        # By the primary key, because MySQL would also lock the first row after each range.
+        lock = sa.select(table.c.id).with_for_update()
+        for dialect in ("mysql", "mariadb"):
+            lock = lock.with_hint(table, "FORCE INDEX (PRIMARY)", dialect)
+        for page in self._pages(self._ids(keys, UNFINISHED)):
+            self.connection.execute(lock.where(table.c.id.in_([row["id"] for row in page]))).all()
 
     def _ids(self, keys: Iterable[SubscriberKey], statuses: Iterable[str]) -> "sa.Select[Any]":
         table = self.tables.deliveries
