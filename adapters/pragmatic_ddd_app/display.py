@@ -4,6 +4,7 @@ import re
 
 _PASSWORD = re.compile(r"(://[^\s:/]*:)\S*(?=@)|(password=)[^\s&]+", re.IGNORECASE)
 # What precedes the name of the subscriber that failed, in process and behind a broker.
+# A stored format: see ADR 0040.
 _PREAMBLE = re.compile(
     r"^EventPublishError: event \S+ was not delivered in-process: "
     r"|^[\w.]*SubscribersFailedError: event \S+ \S+ failed in subscriber "

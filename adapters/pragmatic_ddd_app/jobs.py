@@ -15,7 +15,8 @@ from pragmatic_ddd_app.wiring.arguments import checked_headers
 from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
-_TIMER_NAME = "job"  # stored: a job replaces or cancels the timer with this name
+# A stored format: see ADR 0040.
+_TIMER_NAME = "job"  # a job replaces or cancels the timer with this name
 
 
 def enqueue(

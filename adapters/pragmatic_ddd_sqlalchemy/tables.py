@@ -45,10 +45,13 @@ MAX_RECEIPT_LENGTH = 500
 
 # The ``sent_at`` of a SENT row that a connector may not have sent yet. It is not NULL because the
 # index on ``sent_at`` leaves out NULL.
+# A stored format: see ADR 0040.
 UNCONFIRMED_AT = dt.datetime(9999, 1, 1, tzinfo=dt.UTC)
+# A stored format: see ADR 0040.
 CDC_RECEIPT = "cdc"
 # The payload and the headers of an erased row. It is valid JSON for users' queries, but not valid
 # as headers, so a relay of any release dead-letters the row instead of sending it.
+# A stored format: see ADR 0040.
 ERASED = '"(erased)"'
 
 _STATES = f"status IN ({', '.join(repr(str(status)) for status in OutboxStatus)})"

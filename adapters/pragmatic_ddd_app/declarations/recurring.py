@@ -28,6 +28,7 @@ from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 _logger = logging.getLogger(__name__)
 
+# A stored format: see ADR 0040.
 AGGREGATE_TYPE = "pragmatic-ddd.recurring"
 
 EventSource = type[DomainEvent] | DomainEvent | Callable[[dt.datetime], DomainEvent]

@@ -33,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactio
 _logger = logging.getLogger(__name__)
 
 _SHUTDOWN_TIMEOUT = dt.timedelta(seconds=5)
+# A stored format: see ADR 0040.
 NO_GROUP = "(none)"  # recorded for a service that has a namespace, but no broker
 
 Transaction = Callable[[Callable[[sa.Connection], None]], object]

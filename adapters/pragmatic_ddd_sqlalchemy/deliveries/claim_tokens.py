@@ -23,6 +23,7 @@ OPERATOR_PRIORITY = dt.timedelta(seconds=10)
 _MAX_LENGTH = MAX_TOKEN_LENGTH - len(f"{MAX_BATCH_SIZE - 1}!")
 _KEPT_HOST_PREFIX = 14
 _NOT_IN_HOST_NAME = re.compile(r"[^A-Za-z0-9._-]")
+# A stored format: see ADR 0040.
 _TOKEN = re.compile(r"[\w-]+/(?P<time>[0-9a-f]{8})/(?P<process>.+)")
 
 

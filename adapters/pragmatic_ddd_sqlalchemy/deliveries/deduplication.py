@@ -24,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX
 
 _logger = logging.getLogger(__name__)
 
+# A stored format: see ADR 0040.
 ORIGINAL_ID_HEADER = "original-event-id"
 
 # Part of the stored format: another value would make duplicates look new.

@@ -42,6 +42,7 @@ _logger = logging.getLogger(__name__)
 _STEP_DELIVERIES = 500
 _STEP_QUEUES = 100
 _PAYLOAD_START_LENGTH = 4096  # as far as occurred_at_in searches
+# A stored format: see ADR 0040.
 _SUPERSEDED_BY = "latest_only: superseded by event "
 _BLOCKING = (DeliveryStatus.RETRYING.value, DeliveryStatus.FAILED.value)
 

@@ -65,6 +65,7 @@ class SqlAlchemyTurnSchedule:
         self._read = TableSql.portable(table, _READ, {"has_key": _HAS_KEY})
         self._update = TableSql.portable(table, _UPDATE, {"has_key": _HAS_KEY})
         digest = hashed_key(subscriber)  # a name can be as long as the column
+        # A stored format: see ADR 0040.
         self._row_names = {
             "even": subscriber,
             "even_with_burst": f"burst/{digest}/even",

@@ -10,6 +10,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import DUE, UNSENT
 from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT
 
 # An UPDATE may have requeued such a row: a resend keeps the receipt, and a replay keeps the error.
+# A stored format: see ADR 0040.
 _REQUEUED = "(o.receipt IS NOT NULL OR o.last_error IS NOT NULL)"
 
 _SHARED = {

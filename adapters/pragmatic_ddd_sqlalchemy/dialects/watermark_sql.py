@@ -185,6 +185,7 @@ def _place(epoch: int, version: int, index: int) -> EventPlace:
 
 def _range_key(row: Row) -> Row:
     digest = hashlib.sha256(f"{row['aggregate_type']}\0{row['aggregate_id']}".encode()).hexdigest()
+    # A stored format: see ADR 0040.
     return {"subscriber": row["subscriber"], "aggregate_type": f"skipped range {digest}"}
 
 

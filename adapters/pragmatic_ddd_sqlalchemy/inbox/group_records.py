@@ -22,6 +22,7 @@ from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH
 
 REFRESH_INTERVAL = dt.timedelta(minutes=1)
 
+# A stored format: see ADR 0040.
 _SUBSCRIBER = stored_name("", "groups")
 # A group that stopped this long before another one's last refresh was replaced by it.
 _REPLACED_AFTER = 5 * REFRESH_INTERVAL

@@ -42,6 +42,7 @@ from pragmatic_ddd_sqlalchemy.timers.store import TimerRows, message_in
 
 _logger = logging.getLogger(__name__)
 
+# A stored format: see ADR 0040.
 EARLY_HEADER = "saga-early-event"  # a JSON object with the fields that its timer replaces
 _UNKNOWN_EVENT_DELAY = dt.timedelta(seconds=30)
 _REPLACED = ("message_id", "aggregate_type", "aggregate_id", "aggregate_version", "event_index")

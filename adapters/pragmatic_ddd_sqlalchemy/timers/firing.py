@@ -41,6 +41,7 @@ from pragmatic_ddd_sqlalchemy.timers.timeout_holds import (
 
 _logger = logging.getLogger(__name__)
 
+# A stored format: see ADR 0040.
 TIMER_HEADER = "saga-timer"  # on a delivery that a timer has made: the timer's name
 
 _BATCH_SIZE = 500

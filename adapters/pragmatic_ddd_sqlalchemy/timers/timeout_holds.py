@@ -36,7 +36,7 @@ from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 T = TypeVar("T")
 _Identity = tuple[int, str, str]  # row id, saga and message id, because either id can be reused
 
-# Part of the stored format: the message id follows it.
+# The message id follows it. A stored format: see ADR 0040.
 HELD_PREFIX = "waits for event "
 
 _UNFINISHED = (DeliveryStatus.PENDING, DeliveryStatus.RETRYING, DeliveryStatus.FAILED)

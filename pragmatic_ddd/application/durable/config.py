@@ -143,6 +143,7 @@ def backoff_of(retry: Retry) -> Backoff:
     return Backoff(base=retry.first_delay, cap=cap)
 
 
+# Its name begins a delivery's last_error. A stored format: see ADR 0040.
 class RetryLater(Exception):  # noqa: N818  # a request, not an error
     """Raised by a durable subscriber to be called again later, without using an attempt.
 

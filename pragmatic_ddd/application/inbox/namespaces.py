@@ -7,6 +7,7 @@ needs no column.
 import re
 from typing import Final
 
+# A stored format: see ADR 0040.
 PREFIX: Final = "namespace:"
 
 _NAMESPACE = re.compile(r"[A-Za-z0-9._-]{1,64}")

@@ -23,6 +23,7 @@ from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.moving.names import SubscriberKey, belongs_to
 
+# A stored format: see ADR 0040.
 _MARKER = "(moved subscriber)"
 _RESERVED_FOR = dt.timedelta(days=30)
 
