@@ -2,7 +2,6 @@
 
 import difflib
 import pprint
-import re
 from collections.abc import Collection, Iterable
 from typing import Any
 
@@ -13,7 +12,6 @@ from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Job
 from pragmatic_ddd.domain.scheduling import TimerRequest
 
 _IGNORED = frozenset({"event_id", "occurred_at", "aggregate_version", "event_index"})
-_UUID7_TIME = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}(?=-)")
 
 
 def assert_events(
@@ -83,16 +81,9 @@ def _ignored_fields(expected: DomainEvent) -> frozenset[str]:
     ignored = _IGNORED
     if expected.operation_code is None:
         ignored |= {"operation_code"}
-    if isinstance(expected, Job) and _has_default_key(expected):
+    if isinstance(expected, Job) and expected.aggregate_id == expected.event_id:  # its default key
         ignored |= {"aggregate_id"}
     return ignored
-
-
-def _has_default_key(job: Job) -> bool:
-    """A default key is a time-ordered UUID that is generated after the id. A given one is older."""
-    key_time = _UUID7_TIME.match(job.aggregate_id)
-    id_time = _UUID7_TIME.match(job.event_id)
-    return key_time is not None and id_time is not None and key_time[0] >= id_time[0]
 
 
 def _events(name: str, given: object) -> list[DomainEvent]:

@@ -280,7 +280,7 @@ class DurableDeliveries:
         """Keep the commit of a job from registering its subscribers in the application's group."""
         if self._jobs is None:
             return contextlib.nullcontext()
-        return mock.patch.multiple(self._jobs, group=self._group, register=lambda *_: None)
+        return mock.patch.multiple(self._jobs, group=self._group, register=lambda *_, **__: None)
 
     def _clock(self, _database_time: dt.datetime) -> dt.datetime:
         return self.now

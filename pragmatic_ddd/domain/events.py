@@ -174,6 +174,11 @@ else:
     _JobBase = DomainEvent
 
 
+def _default_key(job: DomainEvent) -> str:
+    # A subclass that redeclares event_id has none yet.
+    return getattr(job, "event_id", None) or uuid7_text()
+
+
 class Job(_JobBase):
     """Work for a subscriber to do after the commit, named in the imperative.
 
@@ -184,10 +189,12 @@ class Job(_JobBase):
 
     Attributes:
         aggregate_id: The job's key. Jobs with the same name and key run one at a time. By default,
-            each job has a random key, and waits for no other.
+            it is the job's unique ``event_id``, so the job waits for no other.
     """
 
     if not MYPY:
         aggregate_id: str = attrs.field(
-            factory=uuid7_text, converter=_id_as_text, validator=_is_aggregate_id
+            default=attrs.Factory(_default_key, takes_self=True),
+            converter=_id_as_text,
+            validator=_is_aggregate_id,
         )

@@ -1,7 +1,9 @@
 """Keeps a job from being dropped, as an event without a subscription would be."""
 
+import datetime as dt
 import logging
 import threading
+import time
 from collections.abc import Collection, Iterator, Sequence
 from typing import Protocol
 
@@ -16,8 +18,9 @@ from pragmatic_ddd.errors import PragmaticError, SubscriptionError
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.wiring.messaging import Messaging
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows, key_of
 from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 
 _logger = logging.getLogger(__name__)
 
@@ -58,6 +61,8 @@ class JobSubscribers:
         self._messaging = messaging
         self._lock = threading.Lock()
         self._checked: set[str] = set()  # subscribers are never removed
+        # The monotonic time until which each subscription is known to exist.
+        self._exists_until: dict[tuple[str, str], float] = {}
         # Shared by all commits, because it keeps its compiled statements.
         table = setup.tables.subscriptions
         self._rows = None if self.group is None else SubscriptionRows(table, self.group)
@@ -68,14 +73,25 @@ class JobSubscribers:
                 self._check(self.classes[name])
                 self._checked.add(name)
 
-    def register(self, connection: sa.Connection, event_types: Collection[str]) -> None:
+    def register(
+        self, connection: sa.Connection, event_types: Collection[str], *, is_joined: bool
+    ) -> None:
         jobs = [self.classes[name] for name in event_types if name in self.classes]
         if not jobs or self._rows is None:
             return
         subscribers = [subscriber for job in jobs for subscriber in self._subscribers_of(job)]
-        # Each commit looks, because an earlier one may be rolled back, or a subscriber removed.
+        registrations = self._setup.registrations(subscribers)
+        now = time.monotonic()
+        if all(now < self._exists_until.get(key, now) for key in map(key_of, registrations)):
+            return
         with translated(connection, self._setup.tables.subscriptions):
-            self._rows.add_missing(connection, self._setup.registrations(subscribers))
+            ages = self._rows.add_missing(connection, registrations)
+        if is_joined:  # an earlier commit in the same transaction may have inserted the rows
+            return
+        # An operator cannot remove or move a subscription that was served recently.
+        for key, age in ages.items():
+            protected_for = SERVED_WITHIN - max(age, dt.timedelta())
+            self._exists_until[key] = now + protected_for.total_seconds()
 
     def warnings(self, *, asks_broker: bool) -> Iterator[Problem]:
         """Yield each way in which a job could still be dropped, with its fix."""

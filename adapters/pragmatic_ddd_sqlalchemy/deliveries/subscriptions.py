@@ -26,7 +26,6 @@ SELECT subscriber, event_type, delay_ms, is_ordered, depends_on, is_paused, prob
     {now} AS clock
 FROM {table} WHERE consumer_group = :group
 """
-_READ_KEYS = "SELECT subscriber, event_type FROM {table} WHERE consumer_group = :group"
 
 
 @attrs.frozen
@@ -66,6 +65,13 @@ class Group:
         """Return the registrations that have no row."""
         keys = {(row["subscriber"], row["event_type"]) for row in self.rows}
         return [registration for registration in registrations if key_of(registration) not in keys]
+
+    def times_since_served(self) -> dict[tuple[str, str], dt.timedelta]:
+        """Return the age of the last heartbeat for each subscriber and event name."""
+        return {
+            (row["subscriber"], row["event_type"]): self.now - utc(row["served_at"])
+            for row in self.rows
+        }
 
     def dependents(self) -> dict[str, set[str]]:
         """Return the subscribers that wait for each subscriber, for any event."""
@@ -119,7 +125,6 @@ class SubscriptionRows:
         self._table = table
         self._group = group
         self._read = TableSql.portable(table, _READ)
-        self._read_keys = TableSql.portable(table, _READ_KEYS)
 
     def read(self, connection: sa.Connection) -> Group:
         """Return the group's subscriptions, without locking them."""
@@ -155,15 +160,16 @@ class SubscriptionRows:
             elif any(row.get(name) != value for name, value in options.items()):
                 self._update(connection, self._has_key([key_of(registration)]), options)
 
-    def add_missing(self, connection: sa.Connection, registrations: Sequence[Registration]) -> None:
+    def add_missing(
+        self, connection: sa.Connection, registrations: Sequence[Registration]
+    ) -> dict[tuple[str, str], dt.timedelta]:
         """Insert the missing subscriptions, and change no other.
 
         Unlike ``register``, it tolerates a concurrent insert, so it suits a business transaction.
+
+        Returns:
+            For each subscription that existed before, the time since it was served.
         """
-        # Every commit of a job gets here, and almost none has anything to insert.
-        found = self._read_keys.on(connection).execute(connection, {"group": self._group})
-        if set(map(tuple, found.all())).issuperset(map(key_of, registrations)):
-            return
         group = self.read(connection)
         rows = [
             {
@@ -179,6 +185,7 @@ class SubscriptionRows:
         if rows:
             insert = BatchSql(self._table).insert(" ".join(rows[0]), or_replace="served_at")
             insert.execute(connection, rows)
+        return group.times_since_served()
 
     def restore(
         self, connection: sa.Connection, group: Group, registrations: Iterable[Registration]
@@ -210,10 +217,7 @@ class SubscriptionRows:
         self, connection: sa.Connection, group: Group, registrations: Sequence[Registration]
     ) -> dict[tuple[str, str], dt.timedelta]:
         """See ``IDeliveryStore.heartbeat``."""
-        ages = {
-            (row["subscriber"], row["event_type"]): group.now - utc(row["served_at"])
-            for row in group.rows
-        }
+        ages = group.times_since_served()
         self.restore(connection, group, registrations)
         own = set(map(key_of, registrations))
         self._update(connection, self._has_key(sorted(own)), {"served_at": group.now})

@@ -377,13 +377,23 @@ def claimable_on_insert(
     """Return for each row whether it may be claimed on insert, judging by the batch alone.
 
     A row without a version may not, because the transaction may hold no lock on its aggregate. To
-    preserve order, neither may the later rows of that aggregate.
+    preserve order, neither may the later rows of that aggregate. The exception is a job without a
+    key: nothing precedes it, so it needs no check for predecessors at any isolation level.
     """
+    seen: set[tuple[str, str]] = set()
     unversioned: set[tuple[str, str]] = set()
     result = []
     for row in rows:
         aggregate = row["aggregate_type"], row["aggregate_id"]
         if row["aggregate_version"] is None:
             unversioned.add(aggregate)
-        result.append(reservation is not None and aggregate not in unversioned)
+        is_first = aggregate not in seen and _is_job_without_key(row)
+        seen.add(aggregate)
+        result.append(reservation is not None and (is_first or aggregate not in unversioned))
     return result
+
+
+def _is_job_without_key(row: Mapping[str, Any]) -> bool:
+    """A job's name is its aggregate type, and its default key is its own unique id."""
+    is_job = row["aggregate_type"] == row["event_type"] and row["aggregate_version"] is None
+    return bool(is_job and row["aggregate_id"] == row["message_id"])

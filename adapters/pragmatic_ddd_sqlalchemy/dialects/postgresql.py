@@ -21,6 +21,7 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     Inserted,
     Locked,
     Statements,
+    claimable_on_insert,
     insert_parameters,
     names_of,
     render,
@@ -322,7 +323,7 @@ SELECT (
 # The predecessor check is a scalar subquery, which is probed per row. EXISTS could become a hash of
 # all unsent rows. The check is skipped above READ COMMITTED. At REPEATABLE READ, the snapshot may
 # predate the lock on a recreated aggregate and miss the events of its deletion. At SERIALIZABLE,
-# the read would cause false conflicts.
+# the read would cause false conflicts. A claimable row without a version has no predecessor.
 _INSERT = """
 INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
     event_type, event_version, payload, headers, status, attempts, failures, due_at,
@@ -336,6 +337,7 @@ SELECT n.message_id, n.aggregate_type, n.aggregate_id, n.aggregate_version, n.ev
 FROM (
     SELECT b.*, clock_timestamp() AS clock,
         CASE WHEN b.ownable AND current_setting('transaction_isolation') LIKE 'read %'
+            AND b.aggregate_version IS NOT NULL
         THEN (
             SELECT p.id FROM {outbox} AS p
             WHERE p.aggregate_type = ANY (ARRAY[b.aggregate_type])
@@ -343,7 +345,7 @@ FROM (
                 AND p.status NOT IN ('SENT', 'SKIPPED')
                 AND p.claim_token IS DISTINCT FROM CAST(:claim_token AS text)
             ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1
-        ) IS NULL ELSE false END AS owned
+        ) IS NULL ELSE b.ownable AND b.aggregate_version IS NULL END AS owned
     FROM {rows} AS b
     ORDER BY b.place
 ) AS n
@@ -467,7 +469,7 @@ class _PostgreSqlInsert:
         if len(rows) > 1:
             return self._insert_many, insert_parameters(rows, reservation)
         (row,) = rows
-        claimable = row["aggregate_version"] is not None  # see ``claimable_on_insert``
+        (claimable,) = claimable_on_insert(rows, reservation)
         parameters = row | reservation_parameters(reservation if claimable else None)
         for name in _NUMBERS:
             value = parameters[name]

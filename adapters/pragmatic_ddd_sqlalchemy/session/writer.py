@@ -77,8 +77,13 @@ class IJobSubscribers(Protocol):
         """Raise ``SubscriptionError`` if no subscriber would receive one of these jobs."""
 
     @abstractmethod
-    def register(self, connection: sa.Connection, event_types: Collection[str]) -> None:
-        """Store the missing subscriptions to these jobs, in the connection's transaction."""
+    def register(
+        self, connection: sa.Connection, event_types: Collection[str], *, is_joined: bool
+    ) -> None:
+        """Store the missing subscriptions to these jobs, in the connection's transaction.
+
+        ``is_joined`` says whether that transaction can outlast the session's commit.
+        """
 
 
 @attrs.frozen(kw_only=True)
@@ -172,7 +177,8 @@ class OutboxWriter:
         if jobs is not None and event_types:
             # After the inserts, because SQLite cannot wait for the write lock once it has read.
             with self._releasing_reservation_on_error(stack):
-                jobs.register(stack.connection or self._connect(session, stack, ()), event_types)
+                connection = stack.connection or self._connect(session, stack, ())
+                jobs.register(connection, event_types, is_joined=stack.is_joined)
         stack.is_sealed = True
         stack.status.has_unstored = False
 

@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Job, Router, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from tests import servers
 from tests.adapters.app.test_jobs import Write, commit, writing_router
 from tests.adapters.sqlalchemy.durable.service import (
@@ -23,6 +24,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_servers,
     rows,
 )
+from tests.adapters.sqlalchemy.statements import statements_of
 
 _SUBSCRIPTIONS = "SELECT subscriber, event_type, is_paused FROM durable_subscription ORDER BY 1, 2"
 
@@ -96,6 +98,44 @@ def test_a_scheduled_job_registers_its_subscriber_again_after_a_removal(app, dat
         connection.execute(sa.delete(TABLES.subscriptions))
 
     commit(app, Write(label="b"), after=dt.timedelta())
+
+    assert rows(database, _SUBSCRIPTIONS) == [("writer", "durable.write", 0)]
+
+
+def test_a_subscription_is_not_read_again_while_it_cannot_be_removed(app):
+    commit(app, Write(label="inserts it"))
+    commit(app, Write(label="reads it"))
+
+    with statements_of(app.engine) as statements:
+        commit(app, Write(label="a"))
+
+    assert statements
+    assert not [text for text in statements if "durable_subscription" in text]
+
+
+def test_a_job_registers_its_subscriber_again_after_an_operator_has_removed_it(app, database):
+    commit(app, Write(label="a"))
+    change(database, TABLES.subscriptions, served_at=dt.datetime.now(dt.UTC) - SERVED_WITHIN)
+    commit(app, Write(label="b"))
+    with database.begin() as connection:
+        connection.execute(sa.delete(TABLES.subscriptions))
+
+    commit(app, Write(label="c"))
+
+    assert rows(database, _SUBSCRIPTIONS) == [("writer", "durable.write", 0)]
+
+
+def test_a_registration_that_an_outer_transaction_rolls_back_is_repeated(app, database):
+    with app.engine.connect() as connection:
+        connection.begin()
+        for label in ("inserts it", "reads it"):
+            with app.session() as session:
+                session.bind = connection
+                enqueue(session, Write(label=label))
+                session.commit()
+        connection.rollback()
+
+    commit(app, Write(label="a"))
 
     assert rows(database, _SUBSCRIPTIONS) == [("writer", "durable.write", 0)]
 

@@ -126,32 +126,38 @@ def test_outbox_batches_on_postgresql(postgresql, sent, statistics):
         assert _above(_MAX_ROWS_READ, costs) == {}, plans
 
 
+def _rows_examined(plan):
+    per_loop = plan["Actual Rows"] + plan.get("Rows Removed by Join Filter", 0)
+    return per_loop * plan["Actual Loops"] + sum(map(_rows_examined, plan.get("Plans", ())))
+
+
 @pytest.mark.service("postgresql")
-def test_a_plan_for_a_tiny_outbox_does_not_scan_it_for_each_row_of_a_batch(postgresql):
-    """Such a plan scans the table until the next ANALYZE, however much the table has grown."""
+def test_a_plan_for_a_tiny_outbox_stays_linear_when_the_outbox_grows(postgresql):
+    """Such a plan scans the table until the next ANALYZE, but not for each row of a batch."""
     insert(postgresql, Rows(count=20, status="SENT", prefix="sent"))
     postgresql.analyze()
-    statements = outbox_dialect(postgresql.outbox, postgresql.engine.dialect).statements
-    scanned = sa.text(
-        "SELECT seq_tup_read FROM pg_stat_xact_user_tables WHERE relid = CAST(:name AS regclass)"
-    ).bindparams(name=postgresql.outbox.name)
+    outbox = postgresql.outbox
+    statements = outbox_dialect(outbox, postgresql.engine.dialect).statements
     names = ("mark_sent", "release", "retry_later", "lock_ids", "delete")
-
-    def rows_scanned(name, rows):
-        before = connection.scalar(scanned)
-        parameters = _PARAMETERS | {"batch": as_json(_batch_for(name, rows))}
-        getattr(statements, name).execute(connection, parameters)
-        return connection.scalar(scanned) - before
+    costs = {}
 
     with postgresql.engine.connect() as connection:
-        connection.connection.driver_connection.prepare_threshold = 0
         connection.exec_driver_sql("SET LOCAL plan_cache_mode = force_generic_plan")
         for name in names:
-            rows_scanned(name, [])
+            text = getattr(statements, name).text.replace("{table}", outbox.name)
+            text = text.replace(":batch", "$1").replace(":horizon", "3600")
+            connection.exec_driver_sql(f"PREPARE {name}_plan AS {text}")
+            connection.exec_driver_sql(f"EXECUTE {name}_plan ('[]')")
         insert(postgresql, Rows(count=1000))
-        batch = connection.execute(postgresql.outbox.select().offset(900)).all()
+        connection.execute(outbox.update().values(claim_token="token"))
+        rows = connection.execute(outbox.select().limit(100)).all()
+        for name in names:
+            execute = f"EXECUTE {name}_plan ('{as_json(_batch_for(name, rows))}')"
+            explain = f"EXPLAIN (ANALYZE, FORMAT JSON) {execute}"
+            (explained,) = connection.exec_driver_sql(explain).scalar_one()
+            costs[name] = _rows_examined(explained["Plan"])
 
-        assert _above(1020, {name: rows_scanned(name, batch) for name in names}) == {}
+    assert _above(5000, costs) == {}
 
 
 @pytest.mark.parametrize(
