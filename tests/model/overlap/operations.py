@@ -126,9 +126,9 @@ def commit(process: Process, ledger: Ledger, *, may_claim: bool) -> StoredMessag
     """Run a business transaction with one event."""
     reservation = Reservation(claim_token=secrets.token_hex(16), grace=LEASE) if may_claim else None
     with process.app.engine.connect() as connection:
-        if may_claim:  # at its default level, MySQL claims nothing on insert
-            connection.execution_options(isolation_level=READ_COMMITTED)
         if process.setup.is_versioned:
+            if may_claim:  # at its default level, MySQL claims only jobs on insert
+                connection.execution_options(isolation_level=READ_COMMITTED)
             connection.execute(sa.select(process.aggregates).with_for_update())
         number = ledger.next_number()
         (stored,) = process.app.store.store_in(connection, [process.encode(number)], reservation)

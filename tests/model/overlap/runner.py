@@ -170,8 +170,9 @@ class Runner:
         interleaving.run(step, on_all_sleeping=self._end_claims)
         if errors := [actor.error for actor in interleaving.actors if actor.error]:
             return ["".join(traceback.format_exception(error)) for error in errors]
-        if any(process.queues or process.messages for process in self._processes):
-            self._end_claims()
+        for process in (self._first, self._second):  # what a sender has claimed on insert
+            process.handle()
+        self._end_claims()
         return self._check()
 
     def _check(self) -> list[str]:

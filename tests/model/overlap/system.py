@@ -140,11 +140,13 @@ class Process:
         self.app.store.close()
 
     def encode(self, number: int) -> OutboxMessage:
-        aggregate_type, aggregate_id = AGGREGATE
         message_id = message_id_of(number)
+        # A job's name is its aggregate type, and its default key is its id.
+        job_key = (Changed.event_type, message_id)
+        aggregate_type, aggregate_id = AGGREGATE if self.setup.is_versioned else job_key
         event = Changed(
             event_id=message_id,
-            aggregate_id=aggregate_id if self.setup.is_versioned else message_id,
+            aggregate_id=aggregate_id,
             occurred_at=dt.datetime(2026, 1, 1, tzinfo=dt.UTC),
         )
         message = self.app.outbox.encoding.encode(event, aggregate_type=aggregate_type)
