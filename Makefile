@@ -21,7 +21,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-all test-mysql check format services services-install services-stop services-status e2e cdc model model-durable overlap once faults guards bench bench-peers docs lock wheel clean
+.PHONY: help setup demo demo-console test test-all test-mysql check format services services-install services-stop services-status e2e cdc model model-durable overlap once faults soak guards bench bench-peers docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -93,6 +93,10 @@ faults: $(READY) $(GRPC_READY) services ## Inject faults into real processes; QU
 
 once: $(READY) services ## Test the inboxes with duplicates, reordering and killed consumers; QUICK=1
 	$(BIN)/python -m tests.acceptance.once $(if $(QUICK),--quick)
+
+soak: $(READY) ## Run a web service and its workers under failures and restarts for 90 minutes; MINUTES=5
+	$(PYTHON) tests/services start mariadb rocketmq
+	$(BIN)/python -m tests.acceptance.soak $(if $(MINUTES),--minutes $(MINUTES))
 
 guards: $(READY) services ## Remove each guard from the code and check that its test fails; PARTS=G4
 	$(BIN)/python -m tests.acceptance.guards $(PARTS)

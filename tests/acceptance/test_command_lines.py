@@ -9,7 +9,7 @@ import pytest
 from tests.acceptance.guards.guard import Guard
 from tests.script import ROOT, child_environment
 
-_PROGRAMS = ("cdc", "e2e", "faults", "guards", "once")
+_PROGRAMS = ("cdc", "e2e", "faults", "guards", "once", "soak")
 _TIMEOUT_SECONDS = 40
 
 

@@ -1,0 +1,81 @@
+"""The application that the web processes and the workers of the soak import."""
+
+import logging
+import os
+import time
+
+import sqlalchemy as sa
+from fastapi import FastAPI, Response
+
+from pragmatic_ddd_app import Application, enqueue
+from tests import servers
+from tests.acceptance.soak import shop
+
+logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+
+engine = sa.create_engine(os.environ["SOAK_DATABASE"], pool_size=5, max_overflow=15)
+app = Application(
+    engine,
+    metadata=shop.Base.metadata,
+    events=shop.EVENTS,
+    routers=[shop.router],
+    durable=True,
+    archive=True,
+    roles="write",
+    broker=f"rocketmq://{servers.rocketmq_name_server()}",
+    topic=engine.url.database,
+    group=engine.url.database,
+    # An hour is the shortest retention of deliveries and sagas.
+    settings={
+        "outbox.retention": "5min",
+        "durable.retention": "1h",
+        "durable.saga-retention": "1h",
+    },
+)
+api = FastAPI(lifespan=app.lifespan)
+
+
+@api.post("/accounts/{key}/charges")
+def charge(key: str) -> None:
+    with app.unit_of_work() as work:
+        account = work.get(shop.Account, key)
+        account.charges += 1
+        event = shop.Charged(aggregate_id=key, number=account.charges, note="x" * 300)
+        account.collect_event(event)
+        work.commit()
+
+
+@api.post("/orders/{key}")
+def place(key: str) -> None:
+    with app.unit_of_work() as work:
+        order = shop.Order(id=key, placed_at=time.time())
+        order.collect_event(shop.OrderPlaced(aggregate_id=key))
+        reminder = shop.ReminderDue(aggregate_id=key)
+        order.schedule_event(reminder, name="reminder", after=shop.PAYMENT_PERIOD)
+        work.add(order)
+        work.commit()
+
+
+@api.post("/orders/{key}/payment")
+def pay(key: str) -> None:
+    with app.unit_of_work() as work:
+        order = work.get(shop.Order, key)
+        order.paid_at = time.time()
+        order.collect_event(shop.OrderPaid(aggregate_id=key))
+        order.cancel_scheduled_event("reminder")
+        work.commit()
+
+
+@api.post("/mails")
+def request_mail() -> None:
+    with app.unit_of_work() as work:
+        mail = shop.Mail()
+        work.session.add(mail)
+        work.session.flush()
+        enqueue(work, shop.SendMail(mail_id=mail.id))
+        work.commit()
+
+
+@api.get("/readyz")
+def readiness() -> Response:
+    return Response(*app.health_response("/readyz"))

@@ -1,0 +1,60 @@
+"""The soak notices a wrong effect, and a value that keeps growing."""
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from tests.acceptance.soak import effects, growth, shop
+
+
+@pytest.mark.parametrize(
+    ("applied", "faults"),
+    [
+        ([1, 2, 3], {}),
+        ([1, 3], {"lost": 1}),
+        ([1, 2, 2, 3], {"applied_twice": 1}),
+        ([3, 1, 2], {"overtaken": 2}),
+        ([1, 2, 3, 4], {"unexpected": 1}),
+    ],
+)
+def test_the_effects_on_a_key_are_compared_with_its_events(applied, faults):
+    assert +effects.compare(applied, [1, 2, 3]) == faults
+
+
+def test_each_business_row_needs_its_effects_and_each_effect_its_row():
+    engine = sa.create_engine("sqlite://")
+    shop.Base.metadata.create_all(engine)
+    with orm.Session(engine) as session:
+        session.execute(sa.insert(shop.Account).values(id="charged", charges=1))
+        session.execute(sa.insert(shop.Order).values(id="unpaid", placed_at=0))
+        session.execute(sa.insert(shop.Order).values(id="paid", placed_at=0, paid_at=2))
+        session.add(shop.Mail(id=1))
+        session.add(shop.Effect(subscriber="checkouts", key="paid", number=1))
+        session.add(shop.Effect(subscriber="reminders", key="paid", number=1))
+        session.add(shop.Effect(subscriber="mail", key="2", number=1))
+
+        faults = effects.count_faults(session)
+    engine.dispose()
+
+    assert faults == {"lost": 5, "applied_twice": 0, "overtaken": 0, "unexpected": 2}
+
+
+@pytest.mark.parametrize(
+    ("quantity", "value_at", "is_growing"),
+    [
+        ("Rows", lambda minute: 900 * minute, True),
+        ("Rows", lambda minute: 900 * min(minute, 61), False),
+        ("Memory, MiB", lambda minute: 100 + minute / 10, True),
+        ("Memory, MiB", lambda minute: 100 + min(minute, 20), False),
+        ("Threads", lambda minute: 20 + minute // 10, True),
+        ("Threads", lambda minute: 60 if minute == 90 else 20, False),
+    ],
+)
+def test_only_lasting_growth_is_reported(quantity, value_at, is_growing):
+    nothing = {name: {} for name in growth.LIMITS}
+    samples = [
+        {"minute": minute, "values": nothing | {quantity: {"worker": value_at(minute)}}}
+        for minute in range(91)
+    ]
+
+    assert any(growth.growing(samples)) == is_growing
