@@ -61,6 +61,7 @@ class DeclaresSubscribers(ABC):
         timeout: dt.timedelta | None = None,
         rate_limit: RateLimit | None = None,
         latest_only: bool = False,
+        fair_by: str | None = None,
     ) -> Callable[[HandlerT], HandlerT]:
         """Return a decorator that subscribes a function, and returns it unchanged.
 
@@ -98,6 +99,8 @@ class DeclaresSubscribers(ABC):
             rate_limit: How often all processes together may call it, retries included.
             latest_only: Skips a waiting or dead event once a later one of the same type and
                 aggregate is stored.
+            fair_by: The name of a header. Events with different values take turns, instead of
+                running oldest first.
 
         Raises:
             SubscriptionError: The handler does not fit the arguments, its event is not in
@@ -122,6 +125,7 @@ class DeclaresSubscribers(ABC):
                 timeout=timeout,
                 rate_limit=rate_limit,
                 latest_only=latest_only,
+                fair_by=fair_by,
             ),
         )
         return self._decorator(name, subscription)

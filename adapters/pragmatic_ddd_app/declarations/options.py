@@ -13,6 +13,7 @@ from pragmatic_ddd.application.durable.config import (
     Retry,
 )
 from pragmatic_ddd.application.durable.rate_limits import RateLimit
+from pragmatic_ddd.ports.message_headers import is_valid_header
 
 
 @attrs.frozen(kw_only=True)
@@ -27,6 +28,7 @@ class DurableOptions:
     timeout: dt.timedelta | None = None
     rate_limit: RateLimit | None = None
     latest_only: bool = False
+    fair_by: str | None = None
 
     def given(self) -> list[str]:
         """Return the names of those that differ from their defaults."""
@@ -51,6 +53,7 @@ class DurableOptions:
                     "a RateLimit, such as RateLimit(10, per=timedelta(seconds=1))",
                 ),
                 "latest_only": (value is True, "True or False"),
+                "fair_by": (_is_header_name(value), 'the name of a header, such as "tenant"'),
             }[name]
             if not is_valid:
                 return f"{name} must be {expected}, got {safe_repr(value)}"
@@ -59,3 +62,7 @@ class DurableOptions:
 
 def _count(value: object, maximum: int) -> tuple[bool, str]:
     return type(value) is int and 1 <= value <= maximum, f"an integer from 1 to {maximum}"
+
+
+def _is_header_name(value: object) -> bool:
+    return isinstance(value, str) and is_valid_header(value) and value.strip() == value != ""

@@ -83,6 +83,7 @@ class DurableHandlers:
                     handlers=handlers,
                     concurrency=named[0].options.concurrency,
                     workers=TaskWorkers(self.context.loop) if in_tasks else ThreadWorkers(),
+                    fair_by=named[0].options.fair_by,
                 )
             )
         self.slots = ConnectionSlots(self.engine, self._with_session)

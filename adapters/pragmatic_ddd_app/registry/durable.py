@@ -69,7 +69,7 @@ class DurableSetup:
     def check(self, new: Subscription, declared: Sequence[Subscription]) -> None:
         """Raise ``SubscriptionError`` if a subscriber cannot be durable."""
         problem = _key_problem("the name", new.name)
-        for name in ("concurrency", "ordered", "rate_limit"):
+        for name in ("concurrency", "ordered", "rate_limit", "fair_by"):
             values = {
                 getattr(subscription.options, name)
                 for subscription in declared

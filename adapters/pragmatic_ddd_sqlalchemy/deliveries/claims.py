@@ -27,6 +27,12 @@ from pragmatic_ddd.ports.deliveries import (
 )
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import new_claim_token
+from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
+    LINE_END,
+    LINE_START,
+    STEP_QUEUES,
+    FairLines,
+)
 from pragmatic_ddd_sqlalchemy.deliveries.queues import SHUTDOWN_TOKEN, QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
@@ -57,6 +63,10 @@ _OF_SUBSCRIBER = """FROM {indexed}
 WHERE consumer_group = :group AND subscriber = :subscriber AND event_type IN ({names})"""
 _LOCK_DUE = f"""SELECT {", ".join(column_names(QueueRow))} {_OF_SUBSCRIBER} AND due_at <= :until
 ORDER BY due_at LIMIT :limit {{skip_locked}}"""
+_LOCK_NOT_IN_LINE = _LOCK_DUE.replace("ORDER BY", "AND due_at >= :line_end ORDER BY")
+_FRONT = f"""SELECT due_at {_OF_SUBSCRIBER} AND due_at >= :line_start AND due_at < :line_end
+ORDER BY due_at LIMIT 1"""
+_LOCK_FRONT = f"{_FRONT} {{skip_locked}}"
 _NEXT_DUE = f"SELECT due_at {_OF_SUBSCRIBER} AND due_at IS NOT NULL ORDER BY due_at LIMIT 1"
 _ANY_RUNNING = f"SELECT 1 {_OF_SUBSCRIBER} AND due_at > :until AND claimed > 0 LIMIT 1"
 _ANY_WORK = f"""SELECT 1 {_OF_SUBSCRIBER}
@@ -103,6 +113,7 @@ class Claimer:
         self._lease = lease
         self._outages = outages
         self._superseder = superseder
+        self._lines = FairLines(tables)
         self._sql = BatchSql(tables.queues)
         deliveries = BatchSql(tables.deliveries)
         self._queries: dict[tuple[str, int], TableSql] = {}
@@ -178,18 +189,12 @@ class Claimer:
 
     def _claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
         may_unblock_more = self._superseder.unblock(connection, group, request)
+        if request.fair_by is not None:
+            is_complete = self._extend_line(connection, group, request)
+            if self._lines.delays_claim(request.subscriber, group.now, is_complete=is_complete):
+                return Claim(next_in=dt.timedelta())
         due = as_rows(QueueRow, self._query(connection, _LOCK_DUE, group, request))
-        expired = [queue for queue in due if queue["claim_token"]]
-        held = {(claim.key, claim.claim_token) for claim in request.held}
-        own = {
-            queue["queue_key"]
-            for queue in expired
-            if (queue["queue_key"], queue["claim_token"]) in held
-        }
-        self._queues.postpone(connection, dict.fromkeys(own, group.now + self._lease))
-        abandoned = [queue for queue in expired if queue["queue_key"] not in own]
-        self._recover(connection, group, abandoned)
-        unclaimed = [queue for queue in due if not queue["claim_token"]]
+        unclaimed = self._without_expired(connection, group, request, due)
         shares = _shares(self._superseder.skip_in(connection, group, request, unclaimed), request)
         shares = self._within_byte_limit(connection, shares)
         claimed = self._take_queues(connection, group, request, shares)
@@ -202,6 +207,44 @@ class Claimer:
         if next_in <= dt.timedelta():  # beyond the limit, or locked by another transaction
             next_in = dt.timedelta() if len(due) == request.limit else _LOCKED_WAIT
         return Claim(queues=claimed, next_in=next_in)
+
+    def _without_expired(
+        self, connection: sa.Connection, group: Group, request: ClaimRequest, due: list[QueueRow]
+    ) -> list[QueueRow]:
+        """Extend or recover the expired claims among locked queues, and return the others."""
+        expired = [queue for queue in due if queue["claim_token"]]
+        held = {(claim.key, claim.claim_token) for claim in request.held}
+        own = {
+            queue["queue_key"]
+            for queue in expired
+            if (queue["queue_key"], queue["claim_token"]) in held
+        }
+        self._queues.postpone(connection, dict.fromkeys(own, group.now + self._lease))
+        abandoned = [queue for queue in expired if queue["queue_key"] not in own]
+        self._recover(connection, group, abandoned)
+        return [queue for queue in due if not queue["claim_token"]]
+
+    def _extend_line(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
+        """Add due queues to a fair subscriber's line. Return ``False`` if more can be added."""
+        step = attrs.evolve(request, limit=STEP_QUEUES)
+        due = as_rows(QueueRow, self._query(connection, _LOCK_NOT_IN_LINE, group, step))
+        if unclaimed := self._without_expired(connection, group, request, due):
+            if (front := self._lock_front(connection, group, request)) is None:
+                return True
+            self._lines.add(connection, request, unclaimed, front)
+        return len(due) < STEP_QUEUES
+
+    def _lock_front(
+        self, connection: sa.Connection, group: Group, request: ClaimRequest
+    ) -> dt.datetime | None:
+        """Return the front of the line, or ``None`` if other transactions have locked all of it.
+
+        The lock keeps the line from emptying. Another process would then start it again, far ahead
+        of the places that this transaction has yet to commit.
+        """
+        if (front := self._query(connection, _LOCK_FRONT, group, request).scalar()) is not None:
+            return utc(front)
+        return None if self._query(connection, _FRONT, group, request).first() else LINE_START
 
     def _within_byte_limit(
         self, connection: sa.Connection, shares: list[QueueRow]
@@ -235,7 +278,8 @@ class Claimer:
         waiting = self._waiting_for_dependencies(connection, group, request, found)
         token = new_claim_token(group.now)
         claimed = []
-        outdated = []
+        claimed_heads = []
+        outdated: list[QueueRow] = []
         parked = {}
         for queue in queues:
             key = queue["queue_key"]
@@ -248,15 +292,18 @@ class Claimer:
                         deliveries=deliveries,
                     )
                 )
+                claimed_heads.append(rows[key, queue["head"]])
             elif (head := rows.get((key, queue["head"]))) and head["id"] in waiting:
                 parked[key] = _next_dependency_check(head, group.now)
             else:
-                outdated.append(queue)
+                outdated.append(queue | {"due_at": None})  # it loses any place in a fair line
         lease = {"claim_token": token, "due_at": time_text(connection, group.now + self._lease)}
         taken = [
             {"queue_key": claim.key, "claimed": len(claim.deliveries), **lease} for claim in claimed
         ]
         self._take.execute(connection, taken)
+        if request.fair_by is not None:
+            self._lines.keep_turns(connection, group.now, claimed_heads)
         self._queues.postpone(connection, parked)
         self._queues.reschedule(connection, outdated)
         if parked and not claimed:
@@ -376,11 +423,12 @@ class Claimer:
             listed = text.replace("{names}", ", ".join(f":{name}" for name in names))
             query = self._queries[text, len(names)] = self._sql.query(listed, DUE_INDEX)
         is_aware = connection.dialect.name == "postgresql"
+        times = {"until": group.now, "line_start": LINE_START, "line_end": LINE_END}
         parameters = {
             "group": group.name,
             "subscriber": request.subscriber,
-            "until": group.now if is_aware else time_text(connection, group.now),
             "limit": request.limit,
+            **{name: at if is_aware else time_text(connection, at) for name, at in times.items()},
             **names,
         }
         return query.on(connection).execute(connection, parameters)

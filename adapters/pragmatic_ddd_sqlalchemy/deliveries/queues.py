@@ -33,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
     revoked_index,
     revoked_token,
 )
+from pragmatic_ddd_sqlalchemy.deliveries.fairness import has_place
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
     BatchQuery,
@@ -59,6 +60,7 @@ MAX_TRACEBACK_LENGTH = 20_000
 # Replaces the claim token of a process that has shut down during a handler, or has stopped it for
 # an operator. It is in the queue's row, because the handler's transaction may have locked the
 # delivery.
+# A stored format: see ADR 0040.
 SHUTDOWN_TOKEN = "shutdown"  # noqa: S105  # not a secret
 _MAX_GAP_DISTANCE = 10_000
 
@@ -170,6 +172,8 @@ class QueueRows:
     ) -> set[str]:
         """Make locked queues unclaimed and due with their first delivery. Delete empty ones.
 
+        A queue that waits in the line of a fair subscriber keeps its place.
+
         Args:
             connection: The transaction that has locked the queues.
             queues: The queues.
@@ -185,6 +189,9 @@ class QueueRows:
         }
         heads = self._find_heads(connection, queues, expected)
         outdated = self._outdated(connection, queues, expected, heads)
+        places = {
+            queue["queue_key"]: queue["due_at"] for queue in queues if _is_waiting_in_line(queue)
+        }
         changes = [
             {
                 "queue_key": key,
@@ -192,7 +199,7 @@ class QueueRows:
                 "event_type": head["event_type"],
                 "due_at": None
                 if head["status"] == DeliveryStatus.FAILED
-                else time_text(connection, utc(head["due_at"])),
+                else time_text(connection, utc(places.get(key) or head["due_at"])),
                 "claimed": 0,
                 "claim_token": None,
             }
@@ -494,6 +501,10 @@ def _identity_of(delivery: ClaimedDelivery) -> dict[str, object]:
 def _holds(claim: ClaimedQueue, locked: Mapping[str, QueueRow]) -> bool:
     queue = locked.get(claim.key)
     return queue is not None and original_token(queue["claim_token"]) == claim.claim_token
+
+
+def _is_waiting_in_line(queue: QueueRow) -> bool:
+    return not queue["claim_token"] and has_place(queue["due_at"])
 
 
 def _place_of(row: _VersionedDelivery) -> tuple[int, int, int]:

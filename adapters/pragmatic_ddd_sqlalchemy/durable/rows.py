@@ -39,6 +39,7 @@ class QueueRow(QueueKey):
     tail: int
     claimed: int
     claim_token: str | None
+    due_at: StoredTime | None
 
 
 class QueuePosition(QueueKey):
@@ -203,4 +204,5 @@ def claimed_positions(queue: QueueRow) -> list[QueuePosition]:
 
 
 # Its own aggregate type gives an expired early event a queue in which it blocks no other event.
+# A stored format: see ADR 0040.
 EARLY_EVENT = "pragmatic-ddd.early-event"

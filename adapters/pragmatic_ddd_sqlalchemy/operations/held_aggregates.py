@@ -10,15 +10,10 @@ from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, colum
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     QueuePosition,
     QueueRow,
-    StoredTime,
     claimed_positions,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import utc
-
-
-class _LeasedQueue(QueueRow):
-    due_at: StoredTime
 
 
 class _ClaimedEvent(QueuePosition):
@@ -65,8 +60,8 @@ def held_aggregates(
 ) -> list[HeldAggregate]:
     """Return the claimed aggregates among some queues, the longest held first."""
     columns = tables.queues.c
-    query = sa.select(*columns[column_names(_LeasedQueue)]).where(of_queues, columns.claimed > 0)
-    queues = {row["queue_key"]: row for row in as_rows(_LeasedQueue, connection.execute(query))}
+    query = sa.select(*columns[column_names(QueueRow)]).where(of_queues, columns.claimed > 0)
+    queues = {row["queue_key"]: row for row in as_rows(QueueRow, connection.execute(query))}
     # Not a join, for which the planner could read the finished deliveries.
     select = BatchSql(tables.deliveries).select(
         _ClaimedEvent, by="queue_key seq", index=QUEUE_INDEX
@@ -90,7 +85,7 @@ def held_aggregates(
                 since=holder.since if holder else None,
                 age=age,
                 is_slow=age is not None and age > slow_after,
-                is_expired=utc(queues[key]["due_at"]) - lease_extension(token) <= now,
+                is_expired=utc(queues[key]["due_at"] or now) - lease_extension(token) <= now,
             )
         )
     return sorted(held, key=lambda aggregate: (aggregate.since or now, aggregate.message_id))

@@ -22,6 +22,7 @@ from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.deliveries.fairness import has_place
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.selection import (
     BLOCKING,
@@ -39,6 +40,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     delivered_message,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, durable_tables
+from pragmatic_ddd_sqlalchemy.errors import is_sqlite_locked
 from pragmatic_ddd_sqlalchemy.operations.error_groups import DeadLetterSummary
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import held_aggregates
@@ -190,9 +192,10 @@ class SubscriberOperations:
             known = self._known(UNFINISHED)
         groups = [group for group, other in known if other == name]
         if len(groups) > 1:
+            fix = "pass group="
             raise SubscriptionError(
-                f"the groups {', '.join(groups)} each have a subscriber {name!r}: pass group="
-            )
+                f"the groups {', '.join(groups)} each have a subscriber {name!r}: {fix}"
+            ).with_fix(fix, command_line="pass --group")
         if not groups:
             scope = "this database" if self.group is None else f"group {self.group!r}"
             names = ", ".join(sorted({other for _, other in known})) or "none"
@@ -360,7 +363,7 @@ class DeliveryOperations:
         try:
             changed = self._in_batches(messages, skip, on_progress)
         except OutboxStoreError as error:
-            if "database is locked" in str(error) and (
+            if is_sqlite_locked(error.__cause__) and (
                 processes := self._transactions.read(self._claiming_processes)
             ):
                 raise OutboxStoreError(
@@ -599,6 +602,6 @@ def _entry_of(row: DeliveryRow) -> DeliveryEntry:
         last_error=row["last_error"],
         traceback=row["traceback"],
         created_at=utc(row["created_at"]),
-        due_at=utc(row["due_at"]),
+        due_at=utc(row["status_at"] if has_place(row["due_at"]) else row["due_at"]),
         status_at=utc(row["status_at"]),
     )

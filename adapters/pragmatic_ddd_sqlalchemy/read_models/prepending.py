@@ -10,7 +10,7 @@ from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery, NewQueue
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names, time_text
-from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, QueueKey, QueueRow, StoredTime
+from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, QueueKey, QueueRow
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, hashed_key
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.snapshot import PastEvent
@@ -22,10 +22,6 @@ _SKIPPED = {"status": DeliveryStatus.SKIPPED.value, "seq": None, "payload": None
 
 class DeliveryLockedError(Exception):
     """Another transaction has locked a delivery that is to be replaced."""
-
-
-class _ReservedQueue(QueueRow):
-    due_at: StoredTime
 
 
 class _DeliveryOfMessage(DeliveryId):
@@ -42,7 +38,7 @@ class Prepender:
         queues = BatchSql(model.durable.queues)
         deliveries = BatchSql(model.durable.deliveries)
         self._reserve = queues.insert(" ".join(column_names(NewQueue)), or_add_to="head")
-        self._reserved = queues.select(_ReservedQueue, by="queue_key")
+        self._reserved = queues.select(QueueRow, by="queue_key")
         self._reschedule = queues.update("event_type due_at claimed claim_token")
         self._find = deliveries.select(_DeliveryOfMessage, by="message_id", index=MESSAGE_INDEX)
         self._lock = deliveries.select(DeliveryId, by="id", skip_locked=True)
@@ -85,7 +81,8 @@ class Prepender:
         # In the order in which an append locks them.
         self._reserve.execute(connection, [queues[key] for key in sorted(queues)])
         reserved = self._reserved.fetch(connection, [QueueKey(queue_key=key) for key in queues])
-        if any(queue["claimed"] and utc(queue["due_at"]) > idle_since for queue in reserved):
+        lease_ends = [queue["due_at"] for queue in reserved if queue["claimed"]]
+        if any(lease_end and utc(lease_end) > idle_since for lease_end in lease_ends):
             raise ClaimLostError("a worker has claimed one of its events")
         self._reschedule.execute(connection, list(queues.values()))
         next_seq = {queue["queue_key"]: queue["head"] for queue in reserved}

@@ -32,8 +32,8 @@ class ClaimBuffer:
     def __init__(self, subscriber: DurableSubscriber) -> None:
         self.subscriber = subscriber
         self._batch_limits = {handler.batch_limit for handler in subscriber.handlers.values()}
-        # An event could be superseded while it waits here.
-        self._claims_ahead = not any(
+        # An event that waits here could be superseded, or would delay another tenant's turn.
+        self._claims_ahead = subscriber.fair_by is None and not any(
             handler.latest_only for handler in subscriber.handlers.values()
         )
         self._held_until: dict[ClaimedQueue, float] = {}  # the ready and running queues
@@ -185,7 +185,7 @@ class ClaimBuffer:
         """The queue that has waited longest comes first, because a rate limit may allow no more."""
         if self._claims_ahead:
             return queue.deliveries[queue.finished].id
-        # With latest_only, the id of an event does not show how long its aggregate has waited.
+        # With latest_only or fair_by, the id of an event does not show whose turn it is.
         return self._claim_order[queue]
 
     def _pop_ready(self) -> Iterator[ClaimedQueue]:

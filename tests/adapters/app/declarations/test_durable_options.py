@@ -36,6 +36,7 @@ def batch(events: list[Step], session: Session): ...
         {"retry": Retry()},
         {"delay": HOUR},
         {"ordered": False},
+        {"fair_by": "tenant"},
     ],
 )
 def test_the_options_need_durable(options):
@@ -56,6 +57,11 @@ def test_the_options_need_durable(options):
         (single, {"delay": 5}, "must be a timedelta"),
         (single, {"delay": -HOUR}, "must be a timedelta"),
         (single, {"ordered": None}, "True or False"),
+        (single, {"fair_by": ""}, 'the name of a header, such as "tenant"'),
+        (single, {"fair_by": " tenant"}, "the name of a header"),
+        (single, {"fair_by": "ten\nant"}, "the name of a header"),
+        (single, {"fair_by": ["tenant"]}, "the name of a header"),
+        (single, {"name": "echo", "fair_by": "tenant"}, "the same fair_by"),
         (single, {"batch_size": 5}, r"list\[OrderPaid\]"),
         (batch, {}, "needs batch_size"),
         (batch, {"batch_size": 5, "inbox": "watermark"}, "remove batch_size"),

@@ -6,6 +6,7 @@ The seed decides the events and the failures, but not how the threads interleave
 import asyncio
 import contextlib
 import enum
+import itertools
 import random
 import time
 from collections import defaultdict
@@ -187,8 +188,14 @@ class Workload:
             "durable.lease": "1h",  # a takeover on a slow machine would repeat effects
             "durable.shutdown-timeout": "2m",
         }
+        tenants = itertools.cycle(["large", "large", "small"])
         app = Application(
-            engine, metadata=Base.metadata, events=[MeterRead], settings=settings, durable=True
+            engine,
+            metadata=Base.metadata,
+            events=[MeterRead],
+            settings=settings,
+            durable=True,
+            headers=lambda: {"tenant": next(tenants)},
         )
         for subscriber in self.subscribers:
             subscriber.declare(app, time_out)

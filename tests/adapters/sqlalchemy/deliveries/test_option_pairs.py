@@ -54,10 +54,12 @@ class Option:
 OPTIONS = {
     "allow_commit": Option({"allow_commit": True}),
     "batch_size": Option({"batch_size": 5}),
+    "burst": Option({"rate_limit": RateLimit(600, per=HOUR / 60, burst=10)}),
     "concurrency": Option({"concurrency": 3}),
     "condition": Option({"condition": lambda event: event.number % 3 != 2}),
     "delay": Option({"delay": 100 * MILLISECOND}),
     "depends_on": Option({"depends_on": [DEPENDENCY]}),
+    "fair_by": Option({"fair_by": "tenant"}),
     "inbox": Option({"inbox": True}),
     "latest_only": Option({"latest_only": True}),
     # A long period lets a call start long after its turn, as it does on a slow machine.
@@ -263,7 +265,8 @@ def call_problems(workload, started_at):
                 published_at = max(workload.published_at[reading] for reading in call.readings)
                 earliest["its delay"] = published_at + delay.total_seconds() - clock_error
             if limit := arguments.get("rate_limit"):
-                earliest["its turn"] = started_at + index * limit.per.total_seconds() / limit.calls
+                turns = index - (limit.burst or 1) + 1
+                earliest["its turn"] = started_at + turns * limit.per.total_seconds() / limit.calls
             if "depends_on" in arguments:
                 earliest["its dependency"] = max(
                     dependency_done_at.get(reading, float("inf")) for reading in call.readings
