@@ -59,9 +59,10 @@ port. The relay reads the ``retryable`` class attribute to decide whether to ret
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import ClassVar, Self
+from typing import ClassVar
 
 from pragmatic_ddd import _moved_modules
+from pragmatic_ddd._fixes import HasFix
 
 __all__ = [
     "AclCommunicationError",
@@ -124,26 +125,6 @@ class PragmaticError(Exception):
     """
 
     retryable: ClassVar[bool] = False
-
-
-class HasFix:
-    """Lets an error name the advice in its message, so that no caller has to parse the message.
-
-    Attributes:
-        fix: The end of the message, which says what to do, if the error names it.
-        command_line_fix: What the command line says instead, if ``fix`` names Python code.
-
-    :meta private:
-    """
-
-    fix: str | None = None
-    command_line_fix: str | None = None
-
-    def with_fix(self, fix: str, *, command_line: str | None = None) -> Self:
-        """Set the attributes, and return this error. Its message stays the same."""
-        self.fix = fix
-        self.command_line_fix = command_line
-        return self
 
 
 class DomainError(PragmaticError):

@@ -1,6 +1,7 @@
 """The error of this package."""
 
-from pragmatic_ddd.errors import HasFix, InfrastructureError
+from pragmatic_ddd._fixes import HasFix
+from pragmatic_ddd.errors import InfrastructureError
 
 
 class CdcError(InfrastructureError, HasFix):

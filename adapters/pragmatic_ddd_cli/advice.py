@@ -3,7 +3,7 @@
 import re
 import shlex
 
-from pragmatic_ddd.errors import HasFix
+from pragmatic_ddd._fixes import HasFix
 
 _COMMAND = re.compile(r"(`pragmatic-ddd (?![^`]*--app)[^`]+)`")
 

@@ -5,7 +5,7 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.errors import HasFix
+from pragmatic_ddd._fixes import HasFix
 
 __all__ = ["Finding", "MissingResource", "Problem", "Severity"]
 
