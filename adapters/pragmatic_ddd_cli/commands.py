@@ -526,8 +526,8 @@ def resend(
             print_remark(f"warning: {warning}")
         if not (yes or dry_run):
             print_remark(
-                "resend gives a new subscriber only part of the history; to fill a read model, "
-                "use `pragmatic-ddd subscribers rebuild`"
+                "if you want to fill a read model, use `pragmatic-ddd subscribers rebuild` "
+                "instead: resend reaches only part of the history"
             )
         change.run(
             operations.count(where),

@@ -25,5 +25,6 @@ def test_the_code_still_parses_without_a_guard(guard: Guard) -> None:
 
 
 def test_the_readme_lists_every_guard_and_no_other() -> None:
-    rows = [line for line in README.read_text().splitlines() if line.startswith("| G")]
+    section = README.read_text().partition("\n## Guards\n")[2]
+    rows = [line for line in section.splitlines() if line.startswith("| G")]
     assert rows == [guard.row for guard in GUARDS]
