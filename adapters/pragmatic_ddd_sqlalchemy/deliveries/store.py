@@ -143,9 +143,9 @@ class SqlAlchemyDeliveryStore:
         self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
     ) -> Stored:
         deadline = self._deadline()
-        stored = self._store_in_one_statement(events, requests) or self._write_retrying(
-            lambda connection: self._store_in_transaction(connection, events, requests)
-        )
+        stored = self._store_in_one_statement(events, requests)
+        if stored is None:
+            stored = self._store_in_transaction(events, requests)
         for queue in stored.queues:
             queue.deadline = deadline
         return stored
@@ -290,17 +290,23 @@ class SqlAlchemyDeliveryStore:
         return appended.stored
 
     def _store_in_transaction(
-        self,
-        connection: sa.Connection,
-        events: Sequence[ReceivedEvent],
-        requests: Sequence[ClaimRequest],
+        self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
     ) -> Stored:
-        stored = None
-        if self._lone_events is not None and (group := self._expected_group()) is not None:
-            stored = self._lone_events.store(connection, group, events, requests)
-        return stored or self._append(
-            connection, self._subscriptions.read(connection), events, requests
-        )
+        lone_events = self._lone_events
+
+        def store(connection: sa.Connection) -> Stored:
+            nonlocal lone_events
+            # Only in the first attempt. Under MariaDB's snapshot isolation, its upsert fails
+            # whenever it has waited for a queue, so it could fail again on a busy one.
+            short_form, lone_events = lone_events, None
+            stored = None
+            if short_form is not None and (group := self._expected_group()) is not None:
+                stored = short_form.store(connection, group, events, requests)
+            return stored or self._append(
+                connection, self._subscriptions.read(connection), events, requests
+            )
+
+        return self._write_retrying(store)
 
     def _expected_group(self) -> Group | None:
         """Return the subscriptions as last read, unless some of them must be restored."""

@@ -305,6 +305,7 @@ SELECT (
 # needed: with only the subquery MariaDB scans the table, and with only the parameter it waits.
 # At READ COMMITTED, the second subquery reads a snapshot and waits for no lock. In an UPDATE with a
 # join it would lock the rows. Derived tables are required to read the table that is being updated.
+# The aggregate is a constant here, so MariaDB would sort all its rows for {oldest_p}.
 _CLAIM_ONE = """
 UPDATE {outbox} AS o FORCE INDEX (PRIMARY)
 SET o.claim_token = :claim_token, o.claimed_at = UTC_TIMESTAMP(6),
@@ -319,7 +320,7 @@ WHERE o.id = :id AND o.id = (
         SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
         WHERE p.unsent = 1 AND p.aggregate_type = :aggregate_type
             AND p.aggregate_id = :aggregate_id
-        {oldest_p}
+        ORDER BY p.id LIMIT 1
     ) AS oldest
 ) = :id
 """

@@ -38,11 +38,12 @@ ON DUPLICATE KEY UPDATE tail = {queues}.tail + b.tail
 _IS_FIRST_SEND = (
     "AND (SELECT o.receipt FROM {outbox} AS o WHERE o.message_id = :message_id) IS NULL"
 )
-# It reads the same delivery as ``deliveries.late_events``, which decides in case of doubt.
+# It reads the same delivery as ``deliveries.late_events``, which decides in case of doubt. The key
+# is a constant here, so MariaDB would sort the whole queue if ORDER BY included it.
 _IS_NOT_LATE = """AND (
     SELECT d.aggregate_version > :aggregate_version AND d.message_id > :message_id
     FROM {deliveries} AS d FORCE INDEX ({queue_index}) WHERE d.queue_key = :queue_key_#
-    ORDER BY d.queue_key DESC, d.seq DESC, d.id DESC LIMIT 1
+    ORDER BY d.seq DESC, d.id DESC LIMIT 1
 ) IS NOT TRUE"""
 
 _INSERT = "INSERT INTO {deliveries} ({columns}) VALUES {rows}"

@@ -24,7 +24,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     labels,
     request_for,
 )
-from tests.adapters.sqlalchemy.statements import statements_of
+from tests.adapters.sqlalchemy.statements import rows_read_on_mysql, statements_of
 from tests.databases import EVERY_DATABASE
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
@@ -91,6 +91,17 @@ def test_several_subscribers_take_three_statements(warm_store, engine):
     assert verbs == "START INSERT INSERT SELECT"
     assert labels(stored.queues) == "a1 a1"
     finish(warm_store, stored.queues)
+
+
+def test_storing_and_releasing_do_not_read_the_history_of_an_aggregate(warm_store, engine):
+    warm_store.store(events(" ".join(f"a{number}" for number in range(1, 300))))
+    finish(warm_store, claim(warm_store))
+
+    with rows_read_on_mysql(engine) as counts:
+        (queue,) = warm_store.store_and_claim(events("a300"), [request_for()]).queues
+        finish(warm_store, [queue])
+
+    assert 0 < sum(counts) < 100
 
 
 def test_only_the_new_one_of_two_queues_is_claimed(warm_store):
@@ -236,6 +247,25 @@ def test_an_event_that_was_stored_after_the_snapshot_is_a_duplicate(
 
     assert rows(database, "SELECT tail FROM durable_queue") == [(1,)]
     assert drain(warm_store) == "a1"
+
+
+def test_a_conflict_under_snapshot_isolation_is_not_repeated(
+    new_store, new_engine, other_store, database
+):
+    if not database.dialect.is_mariadb:
+        pytest.skip("MySQL has no snapshot isolation")
+    engine = new_engine(connect_args={"init_command": "SET innodb_snapshot_isolation = ON"})
+    sa.event.listen(engine, "before_cursor_execute", lambda *_: None)  # see the fixture `engine`
+    store = new_store(engine)
+    store.store(events("a1"))
+
+    with statements_of(engine) as statements:
+        store_concurrently(store, other_store, database, events("a2"), events("a3"))
+
+    upserts = [statement for statement in statements if "INTO durable_queue" in statement]
+    conditional = [upsert for upsert in upserts if "durable_subscription" in upsert]
+    assert len(conditional) == 1
+    assert drain(store) == "a1 a2 a3"
 
 
 @pytest.mark.parametrize("drops_level", [False, True])

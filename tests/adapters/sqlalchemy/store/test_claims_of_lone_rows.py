@@ -10,7 +10,7 @@ from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import Delivered, FailedTry, OutboxStatus
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, message_ids
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.statements import statements_of
+from tests.adapters.sqlalchemy.statements import rows_read_on_mysql, statements_of
 from tests.databases import mariadb_engine, outbox_database
 
 pytestmark = pytest.mark.service("mariadb")
@@ -59,6 +59,16 @@ def test_a_claim_and_its_result_take_one_statement_each(store, outbox):
     assert marked == 1
     assert claimed.message == first.message
     assert claimed.stored_at == first.stored_at is not None
+
+
+def test_a_claim_does_not_read_the_backlog_of_its_aggregate(store, outbox):
+    backlog = store.store([a_message(version=version) for version in range(1, 300)])
+
+    with rows_read_on_mysql(outbox.engine) as counts:
+        claimed = [len(claim(store, stored)) for stored in (backlog[0], backlog[-1])]
+
+    assert claimed == [1, 0]
+    assert 0 < sum(counts) < 100
 
 
 def test_an_idle_poll_takes_one_statement(store, outbox):
