@@ -69,7 +69,8 @@ class ClaimBuffer:
         """Return how many deliveries to claim now."""
         with self._lock:
             idle = self._idle_workers()
-            ahead = self._prefetch()
+            # A worker between two batches must not wake the scheduler for each of its last ones.
+            ahead = self._prefetch() if idle or self._running else 0
             if not idle and self._ready_deliveries >= ahead // 2:
                 return 0
             batch_size = self._batch_size()

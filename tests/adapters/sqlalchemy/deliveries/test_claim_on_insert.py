@@ -316,6 +316,18 @@ def test_events_claimed_ahead_are_released_if_the_handler_stalls(
     assert labels(claim(warm_store)) == "a1"
 
 
+def test_a_worker_between_two_batches_asks_for_no_claim(scheduler, busy_buffer):
+    """Otherwise it would wake the scheduler, which releases queues in every round."""
+    scheduler.submit(events("a1"))
+    (item,) = busy_buffer.running()
+    item.queue.finished = 1
+    busy_buffer._seconds_per_delivery = 0.01
+    busy_buffer.put_back([item])
+
+    assert busy_buffer.demand() == 0
+    assert busy_buffer.prefetch_capacity()
+
+
 def test_consecutive_events_share_a_deferred_release(scheduler, busy_buffer, monkeypatch):
     def finish_batch(_processor, _subscriber, batch, _replace_worker):
         batch[0].queue.finished += 1
