@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -26,7 +26,7 @@ from pragmatic_ddd.errors import (
     UnknownIdSequenceError,
 )
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
-from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, refuse_unsafe
+from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, as_sync_engine, refuse_unsafe
 from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await, running_loop, sleep
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
 from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
@@ -36,19 +36,12 @@ from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH, id_segment_table
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine
-
 T = TypeVar("T")
 
 _MAX_ATTEMPTS = 8
 _WOULD_DEADLOCK = (
     "this thread has a write transaction open on the same SQLite file and would deadlock"
 )
-
-
-def _sync_engine(engine: "sa.Engine | AsyncEngine") -> sa.Engine:
-    return cast("sa.Engine", getattr(engine, "sync_engine", engine))
 
 
 @attrs.define(eq=False)
@@ -72,7 +65,7 @@ class SqlAlchemySegmentAllocator:
         TypeError: An argument has the wrong type.
     """
 
-    engine: sa.Engine = attrs.field(converter=_sync_engine)
+    engine: sa.Engine = attrs.field(converter=as_sync_engine)
     table: sa.Table = attrs.field(
         factory=lambda: id_segment_table(sa.MetaData()), validator=of_type(sa.Table)
     )

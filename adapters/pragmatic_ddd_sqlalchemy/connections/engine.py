@@ -19,7 +19,7 @@ import sqlite3
 import threading
 import time
 from pathlib import Path
-from typing import Protocol, Self, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, Self, TypeAlias, TypeVar, cast, runtime_checkable
 
 import attrs
 import sqlalchemy as sa
@@ -39,6 +39,15 @@ from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import (
     mark_prepared,
     mark_unprepared,
 )
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+    AnyEngine: TypeAlias = sa.Engine | AsyncEngine
+else:
+    # attrs copies a converter's annotation to the constructor, where a container such as punq reads
+    # it. A container cannot resolve a union, and importing AsyncEngine requires greenlet.
+    AnyEngine = sa.Engine
 
 _logger = logging.getLogger(__name__)
 
@@ -247,6 +256,11 @@ def check_engine(engine: sa.Engine, *, allow_async: bool = False) -> None:
             f"{engine.url} would begin transactions too late: create it with "
             "create_sqlite_engine(path), or call make_sqlite_safe(engine) first"
         )
+
+
+def as_sync_engine(engine: AnyEngine) -> sa.Engine:
+    """Return the engine itself, or the one that an ``AsyncEngine`` wraps."""
+    return cast("sa.Engine", getattr(engine, "sync_engine", engine))
 
 
 def check_sync_engine(engine: sa.Engine) -> None:

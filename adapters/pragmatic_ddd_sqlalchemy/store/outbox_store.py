@@ -4,7 +4,6 @@ import datetime as dt
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Protocol, cast
 
 import attrs
 import sqlalchemy as sa
@@ -27,6 +26,7 @@ from pragmatic_ddd.ports.outbox_message import (
 from pragmatic_ddd_sqlalchemy.connections.application_loop import application_loop_of
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     SINGLE_CONNECTION_POOLS,
+    as_sync_engine,
     check_engine,
     has_single_connection,
     is_in_memory,
@@ -69,16 +69,6 @@ from pragmatic_ddd_sqlalchemy.transactions import (
 )
 
 _MIN_WAIT = dt.timedelta(microseconds=1)
-
-
-class _AsyncEngine(Protocol):
-    """The part of ``AsyncEngine`` used here. Importing that class requires greenlet."""
-
-    sync_engine: sa.Engine
-
-
-def _sync_engine(engine: sa.Engine | _AsyncEngine) -> sa.Engine:
-    return cast("sa.Engine", getattr(engine, "sync_engine", engine))
 
 
 def _transactions(store: "SqlAlchemyOutboxStore") -> SqlAlchemyTransactionOperations:
@@ -124,7 +114,7 @@ class SqlAlchemyOutboxStore:
         cdc: Confirms and releases the rows that a connector sends.
     """
 
-    engine: sa.Engine = attrs.field(converter=_sync_engine)
+    engine: sa.Engine = attrs.field(converter=as_sync_engine)
     table: sa.Table = attrs.field(default=outbox_message, validator=of_type(sa.Table))
     transactions: SqlAlchemyTransactionOperations = attrs.field(
         default=attrs.Factory(_transactions, takes_self=True),

@@ -1,0 +1,148 @@
+"""Wire the ports in a punq composition root, with the in-memory event manager or RocketMQ.
+
+In a clone, run pip install ".[app]", then run this file with python. It needs no server. To send
+the event through RocketMQ instead, set ROCKETMQ_NAME_SERVER=127.0.0.1:9876.
+"""
+
+import secrets
+import tempfile
+import threading
+from pathlib import Path
+
+import punq
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd import (
+    AggregateRoot,
+    DomainEvent,
+    IEventManager,
+    IEventSerializer,
+    IOutboxStore,
+)
+from pragmatic_ddd.application.configuration import (
+    EnvironmentConfigurationSource,
+    LayeredConfigurationSource,
+    MappingConfigurationSource,
+)
+from pragmatic_ddd.application.events import ConfigurableTopicResolver
+from pragmatic_ddd.application.outbox import EagerOutboxPublisher, EventEncoding, OutboxRelay
+from pragmatic_ddd.application.topic_setup import SetupStatus, TopicOptions
+from pragmatic_ddd.ports import IConfigurationSource, ITopicResolver
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_punq import register_core_services
+from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager, checked_topic
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyOutbox,
+    SqlAlchemyOutboxStore,
+    SqlAlchemyUnitsOfWork,
+    create_sqlite_engine,
+    outbox_table,
+)
+
+
+class OrderPaid(DomainEvent, name="shop.order.paid"):
+    pass
+
+
+class Order(AggregateRoot, name="shop.order"):
+    id: str
+
+    def pay(self) -> None:
+        self.collect_event(OrderPaid(aggregate_id=self.id))
+
+
+metadata = sa.MetaData()
+outbox_message = outbox_table(metadata)
+orders = sa.Table(
+    "orders",
+    metadata,
+    sa.Column("id", sa.String(40), primary_key=True),
+    sa.Column("version", sa.Integer, nullable=False),
+)
+orm.registry().map_imperatively(Order, orders, version_id_col=orders.c.version)
+
+DEFAULTS = {"event.topic.default": "shop-orders", "rocketmq.consumer-group": "shop-warehouse"}
+
+
+def create_container(engine: sa.Engine, settings: IConfigurationSource) -> punq.Container:
+    singleton = punq.Scope.singleton
+    container = punq.Container()
+    container.register(sa.Engine, instance=engine)
+    container.register(IConfigurationSource, instance=settings)
+    container.register(EventTypeRegistry, instance=EventTypeRegistry(OrderPaid))
+    container.register(IEventSerializer, OrjsonEventSerializer, scope=singleton)
+    container.register(IOutboxStore, SqlAlchemyOutboxStore, scope=singleton, table=outbox_message)
+
+    if settings.get("rocketmq.name-server"):
+        topics = ConfigurableTopicResolver(settings, broker_rule=checked_topic)
+        topics.check([OrderPaid])
+        container.register(ITopicResolver, instance=topics)
+        container.register(RocketMqConfig, instance=RocketMqConfig.bind(settings))
+        container.register(IEventManager, RocketMqEventManager, scope=singleton)
+    else:
+        container.register(IEventManager, InMemoryEventManager, scope=singleton)
+
+    register_core_services(container)  # EventEncoding, OutboxRelay and EagerOutboxPublisher
+    outbox = SqlAlchemyOutbox(
+        store=container.resolve(IOutboxStore),
+        encoding=container.resolve(EventEncoding),
+        eager=container.resolve(EagerOutboxPublisher),
+    )
+    outbox.attach(engine)  # its sessions now store their aggregates' events
+    units_of_work = SqlAlchemyUnitsOfWork(orm.sessionmaker(engine))
+    container.register(SqlAlchemyUnitsOfWork, instance=units_of_work)
+    return container
+
+
+def create_tables_and_topics(container: punq.Container) -> None:
+    metadata.create_all(container.resolve(sa.Engine))  # in production, use a migration
+    events = container.resolve(IEventManager)
+    if isinstance(events, RocketMqEventManager):
+        topic = events.topics.resolve(OrderPaid.event_type)
+        for result in events.create_topics([topic], TopicOptions()):
+            if result.status is SetupStatus.FAILED:
+                raise SystemExit(f"cannot create the {result.kind} {result.name}: {result.detail}")
+            print(result.kind, result.name, result.status)
+
+
+def pay_an_order(container: punq.Container) -> None:
+    order_id = f"order-{secrets.token_hex(4)}"
+    is_packed = threading.Event()
+
+    def pack(event: OrderPaid) -> None:
+        print("packed", event.aggregate_id)
+        if event.aggregate_id == order_id:  # the topic may hold events of an earlier run
+            is_packed.set()
+
+    events = container.resolve(IEventManager)
+    events.register_subscriber("packing", OrderPaid, pack)
+    units_of_work = container.resolve(SqlAlchemyUnitsOfWork)
+
+    with events, container.resolve(OutboxRelay), container.resolve(EagerOutboxPublisher):
+        with units_of_work() as work:
+            order = Order(id=order_id)
+            order.pay()
+            work.add(order)
+            work.commit()  # stores the order and its event in one transaction
+        if not is_packed.wait(timeout=90):
+            raise SystemExit(f"{order_id} was not packed within 90 seconds")
+
+
+def main(folder: Path) -> None:
+    settings = LayeredConfigurationSource(
+        [EnvironmentConfigurationSource(), MappingConfigurationSource(DEFAULTS)]
+    )
+    engine = create_sqlite_engine(folder / "shop.db")
+    try:
+        container = create_container(engine, settings)
+        create_tables_and_topics(container)
+        pay_an_order(container)
+    finally:
+        engine.dispose()
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        main(Path(temporary))

@@ -1,0 +1,72 @@
+"""The punq composition root delivers an event with either event manager."""
+
+import ast
+import re
+import secrets
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import servers
+from tests.docs.page import program
+from tests.script import ROOT, child_environment
+
+_EXAMPLE = ROOT / "examples" / "wire_with_punq.py"
+_PACKED = r"packed order-[0-9a-f]{8}"
+
+
+def test_the_event_is_delivered_in_memory(tmp_path: Path) -> None:
+    (packed,) = _run(tmp_path, ROCKETMQ_NAME_SERVER="")
+
+    assert re.fullmatch(_PACKED, packed)
+
+
+@pytest.mark.service("rocketmq")
+def test_the_topic_is_created_and_the_event_is_delivered_through_rocketmq(tmp_path: Path) -> None:
+    topic = f"punq-{secrets.token_hex(4)}"
+    group = f"{topic}-warehouse"
+
+    *created, packed = _run(
+        tmp_path,
+        ROCKETMQ_NAME_SERVER=servers.rocketmq_name_server(),
+        ROCKETMQ_CONSUMER_GROUP=group,
+        EVENT_TOPIC_DEFAULT=topic,
+    )
+
+    assert created == [
+        f"topic {topic} created",
+        f"topic {group}-dead-letter created",
+        f"group {group} created",
+    ]
+    assert re.fullmatch(_PACKED, packed)
+
+
+def test_the_guide_shows_the_code_of_the_example() -> None:
+    guide = program(ROOT / "docs" / "how-to" / "wire-by-hand.md")
+
+    assert _statements(_EXAMPLE.read_text(encoding="utf-8")) - _statements(guide) == set()
+
+
+def _statements(source: str) -> set[str]:
+    """Return the top-level statements, except the docstring, imports and the main block."""
+    return {
+        ast.unparse(node)
+        for node in ast.parse(source).body[1:]
+        if not isinstance(node, ast.Import | ast.ImportFrom | ast.If)
+    }
+
+
+def _run(folder: Path, **variables: str) -> list[str]:
+    done = subprocess.run(
+        [sys.executable, "-W", "error", _EXAMPLE],
+        cwd=folder,
+        env=child_environment(ROCKETMQ_CLIENT_LOG_DIR=str(folder), **variables),
+        capture_output=True,
+        text=True,
+        timeout=110,
+        check=False,
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.splitlines()
