@@ -342,10 +342,14 @@ class ConfigurationError(PragmaticError, HasFix):
 
 
 class SubscriptionError(PragmaticError, HasFix):
-    """A subscription is invalid. Nothing was registered, started or called.
+    """A subscription is invalid, or an operation on a subscriber cannot be completed.
 
     Raised at registration for a duplicate code or a dependency cycle, at startup for a missing
-    dependency, and when publishing to an unknown subscriber.
+    dependency, and when publishing to an unknown subscriber. Nothing was registered, started or
+    called then.
+
+    Also raised by operations such as removing, renaming or rebuilding a subscriber. A removal may
+    already have deleted some deliveries; repeat it to finish.
     """
 
 

@@ -1,4 +1,8 @@
-"""Keeps handlers from exhausting the pool, and subscribers from starving each other."""
+"""Keeps handlers from exhausting the pool, and subscribers from starving each other.
+
+Handlers share two thirds of the pool. A subscriber without a connection may take one of the rest
+once the others have held theirs for a second, or for ten seconds if only one connection is free.
+"""
 
 import concurrent.futures
 import contextlib

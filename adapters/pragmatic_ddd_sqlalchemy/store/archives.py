@@ -45,7 +45,12 @@ WHERE table_schema = COALESCE(:schema, DATABASE()) AND seq_in_index = 1
 
 
 def find_archive(outbox: sa.Table, connection: sa.Connection) -> sa.Table | None:
-    """Return the table in the outbox's schema that appears to be its archive, if there is one."""
+    """Return the table in the outbox's schema that appears to be its archive, if there is one.
+
+    That is ``<outbox>_archive``, or any archive if the schema has only one outbox. Otherwise it is
+    one that shares an aggregate type with the outbox's oldest rows. An empty or unreadable
+    ``outbox_archive`` is assumed to belong to ``outbox_message``.
+    """
     location = {"schema": schema_of(outbox, connection), "name": outbox.name}
     rows = TableSql(outbox, _INDEXES).on(connection).execute(connection, location)
     indexes = {(str(table), str(index)) for table, index in rows}

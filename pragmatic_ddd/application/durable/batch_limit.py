@@ -1,4 +1,8 @@
-"""Keeps a handler's batches small after one of them has timed out."""
+"""Keeps a handler's batches small after one of them has timed out.
+
+A timeout halves the size. From a minute later, each batch that takes less than 40% of the timeout
+allows one of twice its size. After 15 minutes, every successful batch does.
+"""
 
 import math
 import threading

@@ -2,7 +2,8 @@
 
 A call starts at its turn, or at most one margin later. Turns are ``(per + margin) / calls`` apart,
 so no period of length ``per`` has more than ``calls`` starts; see ``bursts`` for a limit with a
-burst. All times are in seconds.
+burst. Without one, at most ``1 + calls // 21`` calls start at once, because the margin is a
+twentieth of the period. All times are in seconds.
 """
 
 import collections
