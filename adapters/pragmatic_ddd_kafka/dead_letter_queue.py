@@ -23,6 +23,7 @@ from pragmatic_ddd.application.events.dead_letters import (
     redrive_in_batches,
     required_group,
 )
+from pragmatic_ddd.application.events.formats import hidden_from_java
 from pragmatic_ddd.application.events.wire_format import DATACONTENTTYPE, DEAD_LETTER_AT
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import ConsumerDeadLetter
@@ -161,12 +162,14 @@ class KafkaDeadLetterQueue:
     def _copy(self, letter: ConsumerDeadLetter, record: ReceivedRecord) -> OutgoingRecord:
         attributes, failed_at = redrive_attributes(letter, self.group)
         headers = [(header_of(name), value.encode()) for name, value in attributes.items()]
+        body = letter.payload
         if is_foreign(letter):
+            body = hidden_from_java(body)
             headers += [(name, it or b"") for name, it in record.headers]
         return OutgoingRecord(
             topic=letter.topic,
             key=record.key or letter.aggregate_id.encode(errors="replace"),
-            value=letter.payload,
+            value=body,
             headers=[*headers, (DEAD_LETTER_AT, failed_at.encode())],
         )
 

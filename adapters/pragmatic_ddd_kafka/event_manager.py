@@ -214,6 +214,10 @@ class KafkaEventManager(ConfiguredEventManager):
     def _record(
         self, message: OutboxMessage, topic: str, addressee: Addressee = EVERYBODY
     ) -> OutgoingRecord:
+        if topic in self.formats and self.formats[topic].needs_rocketmq:
+            # Java's consumers would fail on a CloudEvent. A new topic setting can fix this.
+            reason = "its format can be sent only on RocketMQ: route the event to another topic"
+            raise EventPublishError(message.message_id, topic, reason)
         size, limit = len(message.payload), self.config.largest_body_bytes
         if size > limit:
             reason = f"body: {size} bytes, at most {limit} are allowed (kafka.largest-body-bytes)"

@@ -21,7 +21,7 @@ from pragmatic_ddd.application.events import (
     attributes_of,
     received_event,
 )
-from pragmatic_ddd.application.events.formats import restored
+from pragmatic_ddd.application.events.formats import restored, without_redrive_mark
 from pragmatic_ddd.application.events.wire_format import (
     ATTRIBUTES,
     DATACONTENTTYPE,
@@ -213,8 +213,9 @@ def header_of(attribute: str) -> str:
 def as_foreign(record: ReceivedRecord) -> ForeignMessage:
     """Return a record as a decoder receives it."""
     texts = {name: (value or b"").decode(errors="replace") for name, value in record.headers}
+    body = record.value or b""
     message = ForeignMessage(
-        body=record.value or b"",
+        body=without_redrive_mark(body) if DEAD_LETTER_AT in texts else body,
         topic=record.topic,
         id=record.identity,
         key=(record.key or b"").decode(errors="replace"),

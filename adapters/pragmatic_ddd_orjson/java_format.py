@@ -1,4 +1,4 @@
-"""The formats in which the Java framework sends events and broadcasts over RocketMQ."""
+"""The formats in which the Java framework sends events and broadcasts."""
 
 import datetime as dt
 import logging
@@ -48,6 +48,8 @@ _BROADCAST_METADATA: Final = _EVENT_METADATA | {
     "aggregate_id": "aggregateId",
     "operation_code": "causeOperation",
 }
+_DEFAULT_ROCKETMQ_GROUP: Final = "PRAGMATIC_DDD_RMQ_CONSUMER"
+_DEFAULT_KAFKA_GROUP: Final = "pragmatic_ddd_consumer"
 _COPIES_BEFORE_WARNING: Final = 20
 _DEFAULT_CODECS: Final = ValueCodecs()
 
@@ -85,6 +87,16 @@ class _JavaEvents(TopicFormat):
         ]
         if problems:
             raise ConfigurationError(problems)
+
+    def broker_problem(self, broker: str, group: str | None) -> str | None:
+        if problem := self._transport_problem(broker):
+            return problem
+        if group == (_DEFAULT_KAFKA_GROUP if broker == "kafka" else _DEFAULT_ROCKETMQ_GROUP):
+            return f"use another group than Java's {group}, or each gets only some messages"
+        return None
+
+    def _transport_problem(self, broker: str) -> str | None:
+        return super().broker_problem(broker, None)
 
     def _problems(self, cls: type[DomainEvent], serializer: IEventSerializer) -> list[str]:
         if isinstance(serializer, IEventTypeCatalogue) and not serializer.knows(cls.event_type):
@@ -141,6 +153,8 @@ class _JavaEvents(TopicFormat):
 
 class JavaFormat(_JavaEvents):
     """The format of a topic that the Java framework's event manager reads or writes.
+
+    It can be received on RocketMQ and Kafka, and sent on RocketMQ.
 
     Args:
         events: The event class for each Java class name, without its package.
@@ -219,6 +233,15 @@ class JavaFormat(_JavaEvents):
             "realEventName": self.java_names[cls],
         }
         return [orjson.dumps({"name": name, **body}) for name in subscribers]
+
+    def _transport_problem(self, broker: str) -> str | None:
+        if broker.startswith("rocketmq"):
+            return None
+        if broker != "kafka":
+            return f"JavaFormat needs RocketMQ or Kafka, got {broker}"
+        if self.send_to:
+            return "send_to needs RocketMQ: on Kafka, a JavaFormat can only be received"
+        return None
 
     def _problems(self, cls: type[DomainEvent], serializer: IEventSerializer) -> list[str]:
         values = self._values(serializer)

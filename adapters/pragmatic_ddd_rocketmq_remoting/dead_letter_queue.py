@@ -26,6 +26,7 @@ from pragmatic_ddd.application.events.dead_letters import (
     redrive_attributes,
     redrive_in_batches,
 )
+from pragmatic_ddd.application.events.formats import hidden_from_java
 from pragmatic_ddd.errors import EventDeserializationError, InfrastructureError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq_remoting.client import Client
@@ -40,7 +41,6 @@ from pragmatic_ddd_rocketmq_remoting.events import (
     NO_TEXT,
     PREFIX,
     TAGS,
-    hidden_from_java,
     key_of,
     tag_of,
 )

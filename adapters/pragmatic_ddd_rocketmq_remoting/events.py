@@ -18,7 +18,7 @@ import attrs
 
 from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
 from pragmatic_ddd.application.events.consumption import UnreadableBodyError
-from pragmatic_ddd.application.events.formats import restored
+from pragmatic_ddd.application.events.formats import restored, without_redrive_mark
 from pragmatic_ddd.application.events.wire_format import ATTRIBUTES, DEAD_LETTER_AT, TYPE
 from pragmatic_ddd.ports.consumer import InboundMessage, RawT
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
@@ -29,7 +29,6 @@ TAGS: Final = "TAGS"
 NO_TEXT: Final = "none"  # in place of a missing key or tag
 SEPARATORS: Final = re.compile(r"[\s|]+")  # of keys and of tags
 
-_JAVA_CLASS = re.compile(rb'("realEventName"\s*:\s*")(?:redriven:)?')
 _PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
 PROPERTIES: Final = (*_PROPERTY_OF.values(), DEAD_LETTER_AT)
 
@@ -98,18 +97,13 @@ def _as_foreign(message: ReceivedMessage) -> ForeignMessage:
     absent = ("", NO_TEXT) if is_redriven else ("",)
     key = next(iter(message.keys), "")
     foreign = ForeignMessage(
-        body=_JAVA_CLASS.sub(rb"\1", message.body) if is_redriven else message.body,
+        body=without_redrive_mark(message.body) if is_redriven else message.body,
         topic=message.queue.topic,
         id=message.message_id,
         key="" if key in absent else key,
         headers={} if message.tag in absent else {TAGS: message.tag},
     )
     return restored(foreign, _attributes(message))
-
-
-def hidden_from_java(body: bytes) -> bytes:
-    """Mark the class name in a redriven body, because Java consumers drop unknown classes."""
-    return _JAVA_CLASS.sub(rb"\1redriven:", body)
 
 
 def _attributes(message: ReceivedMessage) -> dict[str, str]:

@@ -12,6 +12,7 @@ from pragmatic_ddd.application.configuration.sources import (
     variable_of,
     variables_of,
 )
+from pragmatic_ddd.application.configuration.starter_settings import starter_problems
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.ports import IConfigurationSource
 from pragmatic_ddd_app.wiring.arguments import SETTINGS_ARGUMENT
@@ -53,6 +54,7 @@ class KeyRecorder:
 
 def unknown_settings(source: IConfigurationSource, valid: Collection[str]) -> Iterator[Problem]:
     """Report the names in a source that are probably meant as one of the ``valid`` keys."""
+    yield from starter_problems(source, valid)
     keys = {variable_of(key): key for key in sorted(valid)}
     for key in map(str, keys_of(source)):
         origin = origin_of(source, key)

@@ -23,6 +23,7 @@ from pragmatic_ddd.application.configuration.sources import (
     variable_of,
     variables_of,
 )
+from pragmatic_ddd.application.configuration.starter_settings import starter_problems
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
@@ -330,6 +331,8 @@ def warn_of_unknown_keys(
         valid: All keys of the config.
         reported: Keys to skip because they cause an error.
     """
+    for problem in starter_problems(source, valid, section=prefix):
+        _logger.warning("%s", problem)
     keys_by_normalized_name = {_normalized(key.removeprefix(prefix)): key for key in valid}
     for key in map(str, keys_of(source)):
         if key in valid or key in reported:

@@ -58,7 +58,6 @@ from pragmatic_ddd.ports.serialization import IEventSerializer
 _logger = logging.getLogger(__name__)
 
 _NO_TOPIC = "(none)"
-_JAVA_GROUP = "PRAGMATIC_DDD_RMQ_CONSUMER"
 _NO_DELAYED_DELIVERY = DelayLimitation(
     "runs immediately, because the event manager has no delay",
     "configure a delay, or use an event manager that supports one",
@@ -306,11 +305,7 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
                 raise ConfigurationError([f"formats[{topic!r}]: {problem}"])
 
     def _format_problem(self, format_: TopicFormat) -> str | None:
-        if format_.needs_rocketmq and not self.config_prefix.startswith("rocketmq"):
-            return f"{type(format_).__name__} needs RocketMQ, got {self.config_prefix}"
-        if format_.needs_rocketmq and self._consumer_group == _JAVA_GROUP:
-            return f"use another group than Java's {_JAVA_GROUP}, or each gets only some messages"
-        return None
+        return format_.broker_problem(self.config_prefix, self._consumer_group)
 
     def start(self) -> None:
         """Connect, and start consuming if there are subscribers; see ``ILifecycle``.

@@ -2,6 +2,7 @@
 
 import hashlib
 import logging
+import re
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -23,6 +24,8 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
 
 _logger = logging.getLogger(__name__)
+
+_JAVA_CLASS = re.compile(rb'("realEventName"\s*:\s*")(?:redriven:)?')
 
 Decoder: TypeAlias = Callable[[ForeignMessage], DomainEvent | None]
 
@@ -48,7 +51,7 @@ class TopicFormat(ABC):
     """The format of a topic. Thread-safe.
 
     Attributes:
-        needs_rocketmq: Whether the format exists only on RocketMQ.
+        needs_rocketmq: Whether the format can be sent only on RocketMQ.
     """
 
     needs_rocketmq: ClassVar[bool] = False
@@ -75,6 +78,16 @@ class TopicFormat(ABC):
 
     def check(self, serializer: IEventSerializer) -> None:  # noqa: B027  # optional
         """Raise ``ConfigurationError`` if the format does not fit the serializer's events."""
+
+    def broker_problem(self, broker: str, group: str | None) -> str | None:
+        """Return why the format cannot be used with a broker's settings prefix and a group.
+
+        :meta private:
+        """
+        del group
+        if self.needs_rocketmq and not broker.startswith("rocketmq"):
+            return f"{type(self).__name__} needs RocketMQ, got {broker}"
+        return None
 
 
 Formats: TypeAlias = Mapping[str, TopicFormat | Decoder]
@@ -163,6 +176,16 @@ def restored(message: ForeignMessage, attributes: Mapping[str, str]) -> ForeignM
             message, id=attributes.get(wire.ID, ""), topic=topic, redriven_for=group
         )
     return attrs.evolve(message, id=valid_id(message.id))
+
+
+def hidden_from_java(body: bytes) -> bytes:
+    """Mark the class name in a redriven body, because Java consumers drop unknown classes."""
+    return _JAVA_CLASS.sub(rb"\1redriven:", body)
+
+
+def without_redrive_mark(body: bytes) -> bytes:
+    """Return a redriven body as it was before ``hidden_from_java``."""
+    return _JAVA_CLASS.sub(rb"\1", body)
 
 
 def decode_foreign(

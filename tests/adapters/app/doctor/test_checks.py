@@ -661,6 +661,20 @@ def test_a_misspelt_setting_is_found(name, meant, monkeypatch):
     assert "hunter2" not in text
 
 
+@pytest.mark.parametrize(
+    ("key", "fix"),
+    [
+        ("pragmatic-ddd.outbox.max-attempts", "set outbox.max-attempts"),
+        ("pragmatic-ddd.compensation.mode", "remove it"),
+    ],
+)
+def test_a_setting_of_the_java_starter_is_found(key, fix):
+    text = only(settings_result({key: "5"}, **ON_REDIS), "warning")
+
+    assert key in text
+    assert fix in text
+
+
 def test_the_prefix_of_the_environment_is_respected(monkeypatch):
     for name in ("OUTBOX_LEESE", "REDIS_HOST", "CONSUMER_GROUP"):
         monkeypatch.setenv(f"SHOP_{name}", "1min")

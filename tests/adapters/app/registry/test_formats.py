@@ -45,6 +45,7 @@ class Clashing(DomainEvent, name="formats.clashing"):
     version: str
 
 
+KAFKA = f"kafka://{servers.kafka_bootstrap()}"
 EVENTS = [Paid, Sparse, StockChanged, Tagged, Clashing]
 SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(*EVENTS))
 JAVA = JavaFormat(
@@ -174,13 +175,26 @@ def test_a_broadcast_is_selected_by_its_operation():
         (Shipped, {}, "add it to Application"),
         (Tagged, {}, "needs a type tag"),
         (Clashing, {}, "standard member"),
-        (Paid, {"broker": servers.redis_url()}, "needs RocketMQ"),
+        (Paid, {"broker": servers.redis_url()}, "needs RocketMQ or Kafka"),
+        (Paid, {"broker": KAFKA, "group": "pragmatic_ddd_consumer"}, "another group"),
         (Paid, {"group": "PRAGMATIC_DDD_RMQ_CONSUMER"}, "another group"),
     ],
 )
 def test_an_unusable_java_format_is_rejected(application, cls, options, problem):
     with pytest.raises(ConfigurationError, match=problem):
         application({"t": JavaFormat({"Event": cls})}, **options)
+
+
+@pytest.mark.parametrize(
+    ("java", "problem"),
+    [
+        (JavaFormat({"Event": Paid}, send_to={Paid: "mail"}), "send_to needs RocketMQ"),
+        (JavaBroadcastFormat(StockChanged), "JavaBroadcastFormat needs RocketMQ"),
+    ],
+)
+def test_kafka_rejects_sending_to_java_and_its_broadcasts(application, java, problem):
+    with pytest.raises(ConfigurationError, match=problem):
+        application({"t": java}, broker=KAFKA)
 
 
 @pytest.mark.parametrize(

@@ -176,3 +176,40 @@ def test_a_variable_from_a_file_with_crlf_has_no_carriage_return(monkeypatch):
 def test_a_pasted_no_break_space_is_named(tmp_path):
     with pytest.raises(ConfigurationError, match=r"line 2.*no-break space"):
         toml(tmp_path, "[shop]\nport =\xa025")
+
+
+@pytest.mark.parametrize(
+    ("name", "fix"),
+    [
+        ("pragmatic-ddd.outbox.max-attempts", "set outbox.max-attempts"),
+        ("pragmatic-ddd.outbox.batchSize", "set outbox.batch-size"),
+        ("pragmatic-ddd.outbox.publisher-pool-size", "set outbox.eager.workers"),
+        ("pragmatic-ddd.outbox.enabled", "remove it"),
+        ("pragmatic-ddd.rocketmq.consumer-group", "set rocketmq.consumer-group"),
+        ("PRAGMATIC_DDD_OUTBOX_MAX_ATTEMPTS", "set OUTBOX_MAX_ATTEMPTS"),
+        ("PRAGMATICDDD_OUTBOX_MAXATTEMPTS", "set OUTBOX_MAX_ATTEMPTS"),
+    ],
+)
+def test_a_setting_of_the_java_starter_is_reported(name, fix, monkeypatch, caplog):
+    if name.isupper():
+        monkeypatch.setenv(name, "hunter2")
+        bind_all(EnvironmentConfigurationSource())
+    else:
+        bind_all(MappingConfigurationSource({name: "hunter2"}))
+
+    (message,) = caplog.messages
+    assert name in message
+    assert fix in message
+    assert "hunter2" not in message
+
+
+def test_the_prefix_of_the_java_starter_is_accepted_where_it_is_meant(monkeypatch, caplog):
+    shared_file = {"pragmatic-ddd.outbox.max-attempts": 5, "outbox.max-attempts": 5}
+    bind_all(MappingConfigurationSource(shared_file))
+    monkeypatch.setenv("PRAGMATIC_DDD_ROCKETMQ_LIBRARY", "librocketmq.so")
+    bind_all(EnvironmentConfigurationSource())
+    monkeypatch.setenv("PRAGMATIC_DDD_OUTBOX_MAX_ATTEMPTS", "5")
+    config = OutboxRelayConfig.bind(EnvironmentConfigurationSource("PRAGMATIC_DDD_"))
+
+    assert config.max_attempts == 5
+    assert caplog.messages == []
