@@ -1,4 +1,4 @@
-"""Checks the guarantees against the tables, once all work has finished."""
+"""Checks the guarantees against the tables."""
 
 from collections.abc import Iterator
 
@@ -32,7 +32,7 @@ class Outcome:
             *self._wrong_order(),
             *self._wrong_skips(),
             *self._wrong_timers(),
-            *self._incomplete_erasure(),
+            *self._effects_after_erasure(),
         ]
 
     def _unfinished_work(self) -> Iterator[str]:
@@ -49,7 +49,8 @@ class Outcome:
         ledger = self._ledger
         optional = set(ledger.cancelled | ledger.replaced)
         if self._is_erased:  # an event that is erased in a timer or the outbox gets no delivery
-            optional |= ledger.accepted - self._outbox.keys() & ledger.earlier
+            stored = self._outbox.keys() | {number for _, number in self._statuses}
+            optional |= ledger.earlier - stored
             optional |= {number for number, status in self._outbox.items() if status == "SKIPPED"}
         for number in sorted(ledger.accepted - optional):
             for subscriber in self._setup.subscribers:
@@ -98,15 +99,24 @@ class Outcome:
         if self._ledger.replaced and not self._is_erased and POSTPONED_EVENT not in waiting:
             yield "the postponed timer is lost"
 
-    def _incomplete_erasure(self) -> Iterator[str]:
-        """Only the events of the starting state count, because others may be newer than it."""
-        ledger = self._ledger
-        if ledger.effects_at_erasure is None:
+    def _effects_after_erasure(self) -> Iterator[str]:
+        if not self._is_erased:
             return
-        for table in ("outbox_message", "durable_delivery"):
-            for row in self._rows[table]:
-                if int(row.message_id) in ledger.earlier and row.payload not in _ERASED_PAYLOADS:
-                    yield f"the payload of event {int(row.message_id)} remains in {table}"
-        for subscriber, number in set(self._effects) - ledger.effects_at_erasure:
-            if number in ledger.earlier:
+        for subscriber, number in set(self._effects) - self._ledger.effects_at_erasure:
+            if number in self._ledger.earlier:
                 yield f"{subscriber} has handled event {number} after its erasure"
+
+
+def remaining_payloads(ledger: Ledger, rows: Rows) -> list[str]:
+    """Return what an erasure has missed. Call it before handlers remove the payloads.
+
+    Only the events of the starting state count, because others may be newer than the erasure.
+    """
+    if ledger.effects_at_erasure is None:
+        return []
+    return [
+        f"the payload of event {int(row.message_id)} remains in {table}"
+        for table in ("outbox_message", "durable_delivery")
+        for row in rows[table]
+        if int(row.message_id) in ledger.earlier and row.payload not in _ERASED_PAYLOADS
+    ]

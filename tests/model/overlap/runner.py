@@ -11,7 +11,7 @@ from typing import Self
 
 import attrs
 
-from tests.model.overlap.checks import Outcome
+from tests.model.overlap.checks import Outcome, remaining_payloads
 from tests.model.overlap.database import Database, Rows
 from tests.model.overlap.interleaving import AbortedError, Interleaving, watch_statements
 from tests.model.overlap.operations import Context, Ledger, Operation
@@ -179,11 +179,11 @@ class Runner:
         """Finish the remaining work and check the result, unless this state has passed before."""
         rows = self._database.read(self._database.table_names)
         state = self._database.fingerprint(rows), attrs.astuple(self._ledger)
-        violations = []
+        violations = remaining_payloads(self._ledger, rows)
         if state not in self._passed:
             self._drain()
             rows = self._database.read(self._database.table_names)
-            violations = Outcome(self._setup, self._ledger, rows).violations()
+            violations += Outcome(self._setup, self._ledger, rows).violations()
         if not violations:
             self._passed.add(state)
         self._changed_tables = {name for name in rows if rows[name] != self._current.rows[name]}

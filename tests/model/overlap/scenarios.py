@@ -103,6 +103,13 @@ def rebuilding_expired(context: Context) -> None:
     context.database.age("durable_queue", "due_at", 2 * LEASE)
 
 
+def rebuilding_idle(context: Context) -> None:
+    """A rebuild is requested after all events were handled, so no queue exists to be locked."""
+    sent(context)
+    op.finish(context)
+    op.rebuild(context)
+
+
 def stopped(context: Context) -> None:
     """All heartbeats and leases have expired, but the owner is only suspended."""
     expired(context)
@@ -164,8 +171,9 @@ GROUPS = (
     Group(["plain"], unsent, (*_SENDERS, op.erase), focus=(op.erase,)),
     Group(["plain"], sending, (op.send, op.erase), focus=(op.send,)),
     Group(["plain"], timer_due, (op.fire, op.cancel, op.postpone, op.erase)),
-    Group(["read_model"], rebuilding, _OF_READ_MODELS, focus=(op.load,)),
+    Group(["read_model"], rebuilding, (op.load, op.publish, op.finish), focus=(op.load,)),
     Group(["read_model"], rebuilding_expired, _OF_READ_MODELS, focus=(op.load,)),
+    Group(["read_model"], rebuilding_idle, (op.load, op.publish, op.erase), focus=(op.load,)),
     Group(["read_model"], sent, _OF_READ_MODELS, focus=(op.rebuild,)),
     # The service must be stopped for a rename, so nothing stores events or makes new claims.
     Group(["dependent"], stopped, (op.rename, *_OF_OWNER, op.renew), focus=(op.rename,)),
