@@ -318,7 +318,7 @@ class _Attempt:
         notes = getattr(error, "__notes__", ()) if self.saga_key else ()
         item.queue.result = attrs.evolve(
             result,
-            error="; ".join([error_line(error), *notes]),
+            error="; ".join([_stored_error(error), *notes]),
             traceback=text,
             is_gap=isinstance(error, EventGapError),
             failed_at=time.monotonic(),
@@ -519,6 +519,15 @@ class _Attempt:
 
 
 _DEAD_LETTER = DeliveryResult(status=DeliveryStatus.FAILED, counted=True)
+
+
+def _stored_error(error: Exception) -> str:
+    """Begin every ``RetryLater`` with that name, by which readers of the row recognize it."""
+    prefix = f"{RetryLater.__name__}:"  # A stored format: see ADR 0040.
+    line = error_line(error)
+    if isinstance(error, RetryLater) and not line.startswith(prefix):
+        return f"{prefix} {line}"
+    return line
 
 
 def _retrying(delay: dt.timedelta) -> DeliveryResult:

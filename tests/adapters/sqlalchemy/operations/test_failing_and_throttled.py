@@ -148,6 +148,28 @@ def test_an_outage_counts_as_a_failure_but_retry_later_does_not(shop):
     assert streak(shop) == 2
 
 
+def test_a_subclass_of_retry_later_does_not_count_as_a_failure(new_engine):
+    class QuotaUsed(RetryLater):
+        pass
+
+    app = an_app(new_engine())
+
+    @app.subscriber("ship", latest_only=True)
+    def ship(event: Step):
+        raise QuotaUsed(HOUR)
+
+    with app:
+        for label in ("a1", "a2"):
+            publish(app, label)
+            assert app.wait_until_idle(PATIENCE)
+
+    assert status_of(app).consecutive_failures == 0
+    waiting = "SELECT last_error FROM durable_delivery WHERE status = 'RETRYING'"
+    assert rows(app.engine, waiting) == [
+        ("RetryLater: QuotaUsed: the handler asked to be called again in 1:00:00",)
+    ]
+
+
 @on_every_database
 def test_only_the_latest_skipped_events_are_read(shop, monkeypatch):
     monkeypatch.setattr(failure_streaks, "_MAX_SKIPPED_ROWS", 2)
