@@ -54,6 +54,10 @@ class Finding(Problem):
     problem: str
     fix: str
 
+    def __str__(self) -> str:
+        # Programs print the results of `diagnose`, and need their check and severity too.
+        return repr(self)
+
     @classmethod
     def of(cls, check: str, found: Problem) -> Self:
         """Assign a problem to a check."""

@@ -27,6 +27,15 @@ def test_a_finding_is_a_problem_that_belongs_to_a_check():
     ]
 
 
+def test_a_printed_finding_shows_its_check_and_severity():
+    finding = Finding.of("broker", warning("slow", "wait"))
+
+    assert str(finding) == (
+        "Finding(check='broker', severity=<Severity.WARNING: 'warning'>, "
+        "problem='slow', fix='wait')"
+    )
+
+
 def test_punctuation_does_not_decide_where_the_fix_of_an_error_begins():
     error = ConfigurationError(["url: a; b: c; set d: e; or f"]).with_fix("set d: e; or f")
 
