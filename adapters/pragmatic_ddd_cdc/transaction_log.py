@@ -26,8 +26,9 @@ class TableName:
 
     def __attrs_post_init__(self) -> None:
         if re.search(r',|"|\$\{', str(self)):
-            fix = 'its name contains , or " or ${'
-            raise ConfigurationError([f"Debezium cannot capture table {self}: {fix}"]).with_fix(fix)
+            problem = f'Debezium cannot capture table {self}, whose name contains , or " or ${{'
+            fix = "rename the table or its schema"
+            raise ConfigurationError([f"{problem}: {fix}"]).with_fix(fix)
 
     def __str__(self) -> str:
         return f"{self.schema}.{self.name}"

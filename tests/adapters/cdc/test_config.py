@@ -102,8 +102,10 @@ def test_default_names_are_valid_and_distinct():
 
 @pytest.mark.parametrize("name", ["a,b", 'a"b', "${env:HOME}"])
 def test_a_table_name_that_connect_would_interpret_is_rejected(name):
-    with pytest.raises(ConfigurationError, match="cannot capture"):
+    with pytest.raises(ConfigurationError, match="cannot capture") as raised:
         TableName("public", name)
+
+    assert raised.value.fix == "rename the table or its schema"
 
 
 @pytest.mark.service("postgresql")
