@@ -88,3 +88,15 @@ def test_unreadable_tables_stop_a_purge_but_not_a_resend(owner, store, caplog):
     assert OutboxOperations(store).resend(since=dt.datetime(2020, 1, 1, tzinfo=dt.UTC)) == 1
     assert "counting them needs SELECT" in caplog.text
     assert "may not read the subscribers' tables" in caplog.text
+
+
+def test_doctor_skips_the_durable_tables_that_the_user_may_not_read(owner, store):
+    durable_tables(store.table.metadata)
+    store.table.metadata.create_all(owner)
+
+    results = DatabaseChecks(store).run(skip=set(CHECKS) - {"deliveries", "timers"})
+
+    by_check = {result.check: result for result in results}
+    for check in ("deliveries", "timers"):
+        assert by_check[check].status == "skipped"
+        assert by_check[check].skip_reason == "this user may not read the durable tables"
