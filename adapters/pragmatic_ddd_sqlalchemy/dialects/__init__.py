@@ -1,4 +1,4 @@
-"""Database-specific SQL: one module per database for the outbox, one per other table."""
+"""The outbox's SQL for each database, and statements and builders for the other tables."""
 
 from pragmatic_ddd_sqlalchemy.dialects.dialect import IOutboxDialect
 from pragmatic_ddd_sqlalchemy.dialects.selection import outbox_dialect

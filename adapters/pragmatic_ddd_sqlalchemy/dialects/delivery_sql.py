@@ -1,7 +1,7 @@
 """PostgreSQL statements that store, claim and release deliveries in one round trip each.
 
 Each is the text of a ``ReplannedSql``. It covers the common case and changes nothing in any other;
-see ``durable.single_statements``. Two things differ from a transaction:
+see ``deliveries.single_statements``. Two things differ from a transaction:
 
 - A statement has one snapshot, but a lock returns the newest version of a row. The deliveries that
   it sees match a locked queue only if that row is ``{unchanged}``.
@@ -9,7 +9,7 @@ see ``durable.single_statements``. Two things differ from a transaction:
   input, and ``= ANY (ARRAY[key])`` rules out hash and merge joins.
 """
 
-# Whether the new delivery `b` is late; see ``durable.late_events``. The index has the finished
+# Whether the new delivery `b` is late; see ``deliveries.late_events``. The index has the finished
 # deliveries in the order of their storage, which is only roughly their age, so several are read.
 # The planner cannot see the inner limit, and therefore prefers the index to reading and sorting.
 HAS_LATER_VERSION = """(SELECT bool_or({is_later_version}) FROM (

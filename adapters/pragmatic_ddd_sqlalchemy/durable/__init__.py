@@ -1,1 +1,1 @@
-"""The tables, rows, clock and transactions that deliveries, timers and sagas share."""
+"""The tables, rows, clock and transactions that deliveries, read models, timers and sagas share."""

@@ -1,4 +1,4 @@
-"""Inboxes that record handled events in the handler's own transaction."""
+"""The transaction in which every handler runs, and the inboxes that record events in it."""
 
 from pragmatic_ddd_sqlalchemy.inbox.inboxes import SqlAlchemyInbox
 

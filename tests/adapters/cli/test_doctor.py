@@ -1,4 +1,4 @@
-"""The output and exit codes of ``doctor``. The checks are tested in app/test_checks.py."""
+"""The output and exit codes of ``doctor``. The checks are tested in app/doctor/."""
 
 import json
 import sys
