@@ -24,11 +24,14 @@ class PollInterval:
     Attributes:
         longest: The configured interval, which is never exceeded.
         is_adaptive: Whether the interval is shorter after a poll has found work.
+        is_postponed: Returns whether new work would have to wait anyway. The interval is then not
+            shortened.
         monotonic: The clock, in seconds.
     """
 
     longest: dt.timedelta
     is_adaptive: bool = attrs.field(default=False, kw_only=True)
+    is_postponed: Callable[[], bool] = attrs.field(default=lambda: False, kw_only=True)
     monotonic: Callable[[], float] = attrs.field(default=time.monotonic, kw_only=True)
     _found_work_at: float = attrs.field(default=-math.inf, init=False)
 
@@ -39,7 +42,7 @@ class PollInterval:
     def current(self) -> dt.timedelta:
         """Return the time until the next poll."""
         quiet_seconds = self.monotonic() - self._found_work_at
-        if not self.is_adaptive or quiet_seconds >= _IDLE_AFTER_SECONDS:
+        if not self.is_adaptive or quiet_seconds >= _IDLE_AFTER_SECONDS or self.is_postponed():
             return self.longest
         seconds = max(quiet_seconds * _SHARE_OF_QUIET_TIME, _SHORTEST_SECONDS)
         return min(dt.timedelta(seconds=seconds), self.longest)

@@ -241,11 +241,18 @@ class Runtime:
 
     def _poll_sooner_after_events(self, relay: OutboxRelay) -> None:
         """Shorten the polls through which a worker learns of other processes' events."""
-        if not self._wiring.store.notify:
-            relay.poll_sooner_after_events()
+        scheduler = None if self.durable is None else self.durable.scheduler
         # Workers that run different subscribers store deliveries for each other.
-        if self.durable is not None and self._excluded:
-            self.durable.scheduler.poll_sooner_after_events()
+        if scheduler is not None and self._excluded:
+            scheduler.poll_sooner_after_events()
+        if self._wiring.store.notify:
+            return
+        if scheduler is None or self._excluded or self._wiring.messaging.has_broker:
+            relay.poll_sooner_after_events()
+            return
+        # Every subscriber runs here, so finding an event sooner does not help during a backlog.
+        relay.poll_sooner_after_events(unless=scheduler.has_backlog)
+        scheduler.on_backlog_end = relay.wake
 
     def _validate(self) -> None:
         wiring, roles = self._wiring, self._roles

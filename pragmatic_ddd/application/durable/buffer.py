@@ -55,6 +55,11 @@ class ClaimBuffer:
         with self._lock:
             return not (self._held_until or self._ended)
 
+    @property
+    def is_in_arrival_order(self) -> bool:
+        """Whether a new event can neither overtake nor replace the ones that are due."""
+        return self._claims_ahead
+
     def held(self) -> list[ClaimedQueue]:
         """Return the queues whose leases must be renewed."""
         with self._lock:

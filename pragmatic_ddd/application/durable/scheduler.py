@@ -8,7 +8,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from weakref import WeakSet
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
@@ -50,6 +50,7 @@ class DeliveryScheduler:
         failing_since: The monotonic time since which the database has been failing, if it is.
         paused: Whether each subscriber was paused at its last claim.
         activity: Changes whenever deliveries are stored or released in this process.
+        on_backlog_end: Called when ``has_backlog`` has become false. It must not block.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class DeliveryScheduler:
         self.failing_since: float | None = None
         self.paused = {subscriber.name: False for subscriber in subscribers}
         self.activity = object()
+        self.on_backlog_end: Callable[[], None] = lambda: None
         self._processor = processor
         self._store = processor.store
         self._config = config
@@ -74,6 +76,7 @@ class DeliveryScheduler:
         self._with_dependents = {name for names in self._dependencies.values() for name in names}
         # When each subscriber's next claim is or became due. It is zero while there is a backlog.
         self._claim_at = dict.fromkeys(self._buffers, 0.0)
+        self._with_backlog: set[str] = set()  # as of each subscriber's last claim
         self._poll_at = 0.0
         self._poll_interval = PollInterval(config.poll_interval)
         # A tick sends no statement. It notices the claims of ``submit`` in time to renew them.
@@ -120,6 +123,10 @@ class DeliveryScheduler:
         if self._processor.supervisor.is_executor_stuck:
             return "asyncio.to_thread has had no free thread since a handler was cancelled"
         return None
+
+    def has_backlog(self) -> bool:
+        """Return whether a new event would wait behind due deliveries, for every subscriber."""
+        return 0 < len(self._with_backlog) == len(self._buffers)
 
     def start(self) -> None:
         """Start the thread."""
@@ -362,12 +369,22 @@ class DeliveryScheduler:
             name = request.subscriber
             wait = math.inf if claim.next_in is None else claim.next_in.total_seconds()
             self._claim_at[name] = min(now + wait, self._poll_at) if wait > 0 else 0.0
+            self._record_backlog(name, has_more=wait <= 0)
             self.paused[name] = claim.is_paused
             if claim.is_paused:
                 self._buffers[name].expire()
             self._buffers[name].add(claim.queues)
         for buffer in self._buffers.values():
             self._start_workers(buffer)
+
+    def _record_backlog(self, name: str, *, has_more: bool) -> None:
+        had_backlog = self.has_backlog()
+        if has_more and self._buffers[name].is_in_arrival_order:
+            self._with_backlog.add(name)
+            return
+        self._with_backlog.discard(name)
+        if had_backlog:
+            self.on_backlog_end()
 
     def _start_workers(self, buffer: ClaimBuffer) -> None:
         subscriber = buffer.subscriber

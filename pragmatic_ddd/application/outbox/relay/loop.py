@@ -219,12 +219,17 @@ class OutboxRelay:
             return ComponentHealth.not_ready("stopping" if self._stopping else "starting")
         return ComponentHealth.not_live("not running")
 
-    def poll_sooner_after_events(self) -> None:
+    def poll_sooner_after_events(self, *, unless: Callable[[], bool] = lambda: False) -> None:
         """Poll more often than ``config.poll_interval`` for five seconds after each message.
 
         Use this in a process without an eager publisher, whose rows the relay would otherwise take.
+
+        Args:
+            unless: Returns whether a new message would have to wait anyway. Call ``wake`` when that
+                is no longer so.
         """
         self._pace.poll_interval.is_adaptive = True
+        self._pace.poll_interval.is_postponed = unless
 
     def wake(self) -> None:
         """End the relay's current sleep. This only reduces latency; polling finds every message."""

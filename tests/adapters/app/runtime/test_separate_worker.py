@@ -5,13 +5,20 @@ The configured intervals are an hour, so only the additional polls can find an e
 
 import datetime as dt
 import math
+import threading
+import time
 
 import pytest
 
 from pragmatic_ddd.application import polling
 from pragmatic_ddd.application.outbox import OutboxRelay
+from pragmatic_ddd.application.outbox.relay.loop import RelayPace
+from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    PATIENCE,
+    Echo,
     Step,
     an_app,
     on_every_database,
@@ -113,3 +120,56 @@ def test_only_a_relay_that_nothing_wakes_polls_sooner(
 
     eventually(lambda: delays and handled)
     assert (delays[0] < dt.timedelta(seconds=10)) is polls_sooner
+
+
+@pytest.fixture
+def relay_delays(monkeypatch):
+    """The durations for which a relay has decided to sleep. Maintenance does not shorten them."""
+    monkeypatch.setattr(OutboxMaintenance, "due_in", lambda _: HOUR)
+    delays = []
+    delay_after = RelayPace.delay_after
+
+    def record(pace, done):
+        delays.append(delay_after(pace, done))
+        return delays[-1]
+
+    monkeypatch.setattr(RelayPace, "delay_after", record)
+    return delays
+
+
+@on_postgresql
+@pytest.mark.parametrize("other", [None, "idle", "in another worker"])
+def test_a_backlog_of_every_subscriber_suspends_the_additional_polls(
+    new_engine, database, relay_delays, other
+):
+    web = an_app(new_engine(), HOURLY, roles=[])
+    worker = an_app(new_engine(), HOURLY, roles=[])
+    handled = []
+    may_finish = threading.Semaphore(0)
+
+    @worker.subscriber("pdf", concurrency=1)
+    def render(event: Step) -> None:
+        handled.append(event.label)
+        time.sleep(0.25)  # too slow to claim the whole backlog ahead
+        may_finish.acquire(timeout=PATIENCE.total_seconds())
+
+    if other is not None:
+        worker.subscriber("mail", event_type=Echo)(lambda event: None)
+    publish(web, "a1 b1 c1 d1 e1")
+    excluded = ["mail"] if other == "in another worker" else []
+    worker.start(roles=WORKER, except_subscribers=excluded)
+    try:
+        may_finish.release()  # the claim after the first event finds the backlog
+        eventually(lambda: len(handled) == 2)
+        if other is None:
+            eventually(lambda: relay_delays[-1] == HOUR)
+        else:
+            publish(web, "x1", Echo)
+            eventually(lambda: len(states(database)) == 6)
+        publish(web, "f1")
+        may_finish.release(5)
+
+        eventually(lambda: "f1" in handled)
+    finally:
+        may_finish.release(5)
+        worker.shutdown()
