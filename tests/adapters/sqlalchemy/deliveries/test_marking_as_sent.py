@@ -12,6 +12,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.outbox.relay.loop import RelayPace
 from pragmatic_ddd.ports import PublishPath
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim
@@ -57,6 +58,10 @@ WHERE relid = 'outbox_message'::regclass"""
 
 class Tick(Job, name="durable.tick"):
     pass
+
+
+class Stride(DomainEvent, name="durable.stride", aliases=("durable.step",)):
+    label: str
 
 
 @pytest.fixture
@@ -272,6 +277,43 @@ def test_events_and_jobs_need_no_separate_mark(
     assert separate_marks == []
     assert outbox_statuses(database) == ["SENT"] * 3
     assert metrics.count("published", path=PublishPath.EAGER) == 3
+
+
+def test_an_event_is_kept_for_a_paused_subscriber(engine, database, separate_marks, relay_sleeps):
+    app = an_app(engine)
+    handled = []
+    app.subscriber("ship", event_type=Step)(lambda event: handled.append(event.label))
+
+    with app:
+        wait_for_start(app, relay_sleeps)
+        app.subscribers.named("ship").pause()
+        for parcel_id in (1, 2):  # the first makes the store read the subscriptions again
+            raise_events(app, parcel_id, "paused")
+            eventually(lambda: set(outbox_statuses(database)) == {"SENT"})
+
+    assert len(separate_marks) <= 1
+    assert states(database) == [("PENDING", 0)] * 2
+    assert handled == []
+
+
+def test_a_renamed_event_needs_no_separate_mark(new_engine, database, separate_marks, relay_sleeps):
+    previous = an_app(new_engine())
+    previous.subscriber("mail", event_type=Step)(lambda event: None)
+    with previous:
+        pass
+    app = an_app(new_engine(), events=[Stride])
+    handled = []
+    app.subscriber("mail", event_type=Stride)(lambda event: handled.append(event.label))
+
+    with app:
+        wait_for_start(app, relay_sleeps)
+        publish(app, "a1", Stride)
+        eventually(lambda: handled)
+        assert app.wait_until_idle(PATIENCE)
+
+    assert handled == ["a1"]
+    assert separate_marks == []
+    assert outbox_statuses(database) == ["SENT"]
 
 
 def test_an_async_application_in_a_translated_schema_needs_no_separate_mark(
