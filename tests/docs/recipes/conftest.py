@@ -1,0 +1,36 @@
+import importlib.util
+import sys
+
+import pytest
+
+from tests.docs.page import program
+from tests.script import ROOT
+
+
+@pytest.fixture
+def save_guide(tmp_path, monkeypatch):
+    """Save the program of a guide as ``shop.py`` in an empty working directory."""
+    monkeypatch.chdir(tmp_path)
+
+    def save(name):
+        file = tmp_path / "shop.py"
+        file.write_text(program(ROOT / "docs" / "how-to" / f"{name}.md"), encoding="utf-8")
+        return file
+
+    return save
+
+
+@pytest.fixture
+def import_guide(save_guide, monkeypatch):
+    """Run the program of a guide, and return it as a module."""
+
+    def run(name):
+        spec = importlib.util.spec_from_file_location("shop", save_guide(name))
+        assert spec is not None
+        assert spec.loader is not None
+        module = importlib.util.module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, "shop", module)  # type hints are looked up in it
+        spec.loader.exec_module(module)
+        return module
+
+    return run

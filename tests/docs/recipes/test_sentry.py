@@ -1,0 +1,69 @@
+"""The guide to Sentry, with the real SDK and a transport that prints instead of sending."""
+
+import json
+
+from tests.script import run_script
+
+_SETUP = """
+    import json, os, sys
+    import sentry_sdk
+    from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
+    from sentry_sdk.transport import Transport
+
+    class PrintingTransport(Transport):
+        def capture_envelope(self, envelope):
+            if report := envelope.get_event():
+                print(json.dumps(report, default=str), flush=True)
+
+    real_init = sentry_sdk.init
+
+    def init(integrations, **options):
+        # Of the automatic integrations, only this one is used; the others would slow the start.
+        real_init(
+            integrations=[*integrations, SqlalchemyIntegration()],
+            auto_enabling_integrations=False,
+            transport=PrintingTransport,
+            **options,
+        )
+
+    sentry_sdk.init = init
+    os.chdir(os.environ["FOLDER"])
+    sys.path.insert(0, os.getcwd())
+"""
+_FAIL_A_JOB = """
+    import time
+    from pragmatic_ddd_app import enqueue
+    from shop import SendReceipt, app
+
+    sentry_sdk.set_tag("request", "checkout")
+    with app:
+        with app.session() as session, session.begin():
+            enqueue(session, SendReceipt(email="ann@example.com"))
+            enqueue(session, SendReceipt(event_id="failing-job", email=os.environ["ADDRESS"]))
+        while not app.subscribers.with_dead_letters():
+            time.sleep(0.02)
+"""
+
+
+def test_the_first_failure_and_the_dead_letter_are_reported_without_the_payload(save_guide):
+    variables = {
+        "FOLDER": str(save_guide("report-to-sentry").parent),
+        "SHOP_SENTRY_DSN": "http://key@sentry.invalid/1",
+        "ADDRESS": "private-address",
+    }
+
+    done = run_script(_SETUP, _FAIL_A_JOB, timeout_seconds=100, variables=variables)
+
+    assert done.returncode == 0, done.stderr
+    failure, dead_letter = map(json.loads, done.stdout.splitlines())
+    assert failure["exception"]["values"][-1]["value"] == "invalid address"
+    assert failure["tags"] == {
+        "service": "shop",
+        "subscriber": "receipts",
+        "event_type": "shop.send-receipt",
+        "message_id": "failing-job",
+    }
+    assert dead_letter["tags"] == {"service": "shop"}
+    assert "failing-job" in str(dead_letter["logentry"])
+    assert "receipts" in str(dead_letter["logentry"])
+    assert "private-address" not in done.stdout
