@@ -77,6 +77,8 @@ REJECTED_PAIRS = [
     ("latest_only", "watermark"),
     ("unordered", "watermark"),
 ]
+# A burst changes only the times of the turns, so the other seeds suffice for its other pairs.
+BURST_PAIRS_IN_CI = [("burst", "concurrency"), ("burst", "fair_by")]
 # `event_type` and `topic` select the events, and `delivery` is an older way to set `delay`.
 NOT_OPTIONS = {"self", "name", "event_type", "topic", "delivery"}
 
@@ -107,7 +109,7 @@ def test_the_pairs_that_are_left_out_are_rejected(pair):
 
 
 def runs():
-    """CI runs all pairs on SQLite with one seed."""
+    """CI runs the first seed on SQLite."""
     databases = ["sqlite", "postgresql", "mariadb"]
     for name, seed, part in itertools.product(databases, range(3), range(APPLICATIONS)):
         marks = [] if name == "sqlite" else [pytest.mark.service(name)]
@@ -165,6 +167,8 @@ def subscribers_of(generator, seed, part):
     subscribers = [Subscriber(DEPENDENCY, {"retry": QUICK_RETRY}, Style.THREAD, dependency_faults)]
     styles = list(Style)
     for index, pair in enumerate(ALLOWED_PAIRS[part::APPLICATIONS]):
+        if seed == 0 and "burst" in pair and pair not in BURST_PAIRS_IN_CI:
+            continue
         arguments = {"retry": QUICK_RETRY} | arguments_of(pair)
         needs_session = "inbox" in arguments or "allow_commit" in arguments
         style = Style.SESSION if needs_session else styles[(index + seed) % len(styles)]
