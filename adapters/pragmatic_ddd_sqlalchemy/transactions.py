@@ -304,8 +304,7 @@ class StoreTransactions:
                     check_character_set(connection)
                     if not reads_only(connection):
                         take_write_lock(connection, self.table)
-                    if is_write:
-                        self._open(connection, session)
+                    self._open(connection, session, is_write=is_write)
                     return work(connection)
 
         return self.pool.run(transaction)
@@ -330,15 +329,20 @@ class StoreTransactions:
             )
         return session
 
-    def _open(self, connection: sa.Connection, session: MySqlSession | None) -> None:
-        """Send the first statements of a write."""
+    def _open(
+        self, connection: sa.Connection, session: MySqlSession | None, *, is_write: bool
+    ) -> None:
+        """Send the first statements of a transaction.
+
+        A read needs one too: in autocommit, a proxy such as MaxScale would send it to a replica.
+        """
         if session is not None:
             session.has_begun = True
-            if session.is_reliable:
-                connection.exec_driver_sql("START TRANSACTION")
-                return
-        for statement in self.dialect.opening:
-            statement.execute(connection)
+        if is_write and (session is None or not session.is_reliable):
+            for statement in self.dialect.opening:
+                statement.execute(connection)
+        elif session is not None:
+            connection.exec_driver_sql("START TRANSACTION")
 
     def _switch_to_autocommit(self, connection: sa.Connection) -> None:
         """Do so on PostgreSQL, until the connection returns to its pool."""

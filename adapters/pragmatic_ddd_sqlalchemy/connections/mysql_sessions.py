@@ -164,7 +164,6 @@ def skip_empty_endings(dialect: sa.Dialect) -> None:
             {_HOOKED: True},
             do_commit=functools.partial(_end, dialect.do_commit),
             do_rollback=functools.partial(_end, dialect.do_rollback),
-            do_savepoint=functools.partial(_savepoint, dialect.do_savepoint),
         )
 
 
@@ -187,17 +186,6 @@ def _end(end: Callable[[PoolProxiedConnection], None], connection: PoolProxiedCo
     elif _is_in_transaction(connection, session):
         end(connection)
         session.has_begun = False
-
-
-def _savepoint(
-    savepoint: Callable[[sa.Connection, str], None], connection: sa.Connection, name: str
-) -> None:
-    """Start the transaction that a read has done without so far."""
-    session = session_of(connection)
-    if session is not None and not _is_in_transaction(connection.connection, session):
-        session.has_begun = True
-        connection.exec_driver_sql("START TRANSACTION")
-    savepoint(connection, name)
 
 
 def _is_in_transaction(connection: PoolProxiedConnection, session: MySqlSession) -> bool:

@@ -4,6 +4,7 @@ import datetime as dt
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 import attrs
 import sqlalchemy as sa
@@ -346,10 +347,15 @@ class SqlAlchemyOutboxStore:
 
     def backlog(self) -> Backlog:
         statement = self._dialect.statements.backlog
-        row = self._store_transactions.single(
-            lambda connection: statement.execute(connection).one(),
-            otherwise=self._store_transactions.read,
-        )
+        transactions = self._store_transactions
+
+        def count(connection: sa.Connection) -> sa.Row[Any]:
+            return statement.execute(connection).one()
+
+        if self.engine.dialect.name == "postgresql":
+            row = transactions.single(count, otherwise=transactions.read)
+        else:  # callers act on it, so a MySQL proxy must not get it from a lagging replica
+            row = transactions.read(count)
         lag = self.cdc.lag() if row.has_unconfirmed else CdcLag()
         self._is_released = not lag.unconfirmed
         return Backlog(

@@ -19,6 +19,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
 from tests.adapters.app.shop import eventually
+from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import mariadb_engine, outbox_database
 
 pytestmark = pytest.mark.service("mariadb")
@@ -84,9 +85,10 @@ def round_trips(transactions, call):
     def received(connection):
         return int(connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Questions'").one()[1])
 
+    first = transactions.read(received)
     before = transactions.read(received)
     call(scalar(SESSION_ID))
-    return transactions.read(received) - before - 1
+    return transactions.read(received) - before - (before - first)
 
 
 def is_connected(outbox, session_id):
@@ -122,7 +124,7 @@ def test_the_outbox_store_sends_no_settings_and_no_empty_endings(new_store, driv
 
     with store_call(A_MINUTE):
         assert round_trips(transactions, single) == 1
-        assert round_trips(transactions, transactions.read) == 1
+        assert round_trips(transactions, transactions.read) == 3
         assert round_trips(transactions, transactions.write) == 3
 
 
@@ -133,7 +135,7 @@ def test_the_delivery_store_sends_no_settings_and_no_empty_endings(outbox):
 
         assert limits == {15}
         assert round_trips(transactions, transactions.single) == 1
-        assert round_trips(transactions, transactions.read) == 1
+        assert round_trips(transactions, transactions.read) == 3
         assert round_trips(transactions, transactions.write) == 3
 
 
@@ -181,15 +183,32 @@ def test_dead_lettering_is_atomic(outbox, new_store):
     assert statuses(outbox) == ["FAILED"]
 
 
-def test_a_read_can_use_a_savepoint(new_store):
+@pytest.mark.parametrize("is_undone", [False, True], ids=["kept", "undone"])
+def test_every_read_runs_in_a_transaction(new_store, is_undone):
+    """Outside of one, a proxy that splits reads from writes would use a lagging replica."""
     store = new_store()
-    session_id = keep_busy(store)
+    if is_undone:
+        on_checkout(store.engine, lambda: "SET SESSION wait_timeout = 500")
 
     def read(connection):
-        with connection.begin_nested():
-            return connection.scalar(SESSION_ID)
+        connection.exec_driver_sql("SAVEPOINT probe")
+        connection.exec_driver_sql("RELEASE SAVEPOINT probe")  # fails in autocommit
+        return connection.scalar(SESSION_ID)
 
-    assert store._store_transactions.read(read) == session_id
+    session_ids = {store._store_transactions.read(read) for _ in range(3)}
+
+    assert len(session_ids) == 1
+
+
+def test_the_backlog_is_read_in_a_transaction(new_store):
+    """From a lagging replica, it would end ``run --once`` before all events are sent."""
+    store = new_store()
+    with statements_of(store.engine) as statements:
+        keep_busy(store)
+        statements.clear()
+        store.backlog()
+
+    assert [statement.split()[0] for statement in statements] == ["START", "SELECT"]
 
 
 @pytest.mark.parametrize(
