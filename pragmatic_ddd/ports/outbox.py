@@ -342,7 +342,10 @@ class IGuardedStore(Protocol):
 
 
 class ILoneClaimStore(Protocol):
-    """A store that can claim a single row faster if the caller already has its message."""
+    """A store that can claim a single row faster if the caller already has its message.
+
+    It is used only if the same class defines ``claim``, so that no override of that is bypassed.
+    """
 
     @abstractmethod
     def claim_lone(

@@ -292,6 +292,7 @@ class EagerOutboxPublisher:
         return Coordinator(
             queue=queue,
             store=self._limited_store,
+            uses_lone_claims=_defines_both_claims(self.store),
             config=self.config,
             health=self.health,
             metrics=self.metrics,
@@ -417,6 +418,7 @@ class Coordinator:
     Attributes:
         queue: The queue shared by all of the publisher's threads.
         store: The outbox store.
+        uses_lone_claims: Whether ``ILoneClaimStore.claim_lone`` may replace the store's ``claim``.
         config: Provides the lease and the batch size for claims.
         health: Suspends claiming while the broker is unavailable.
         metrics: Counts results and errors.
@@ -426,6 +428,7 @@ class Coordinator:
 
     queue: EagerQueue
     store: IOutboxStore
+    uses_lone_claims: bool
     config: OutboxRelayConfig
     health: BrokerHealth
     metrics: IEventMetrics
@@ -525,7 +528,7 @@ class Coordinator:
     def _claim_rows(self, wanted: Sequence[DueClaim]) -> list[ClaimedMessage]:
         rows = [row for request in wanted for row in request.ids]
         first = wanted[0].first
-        if rows == [first.id] and offers(self.store, ILoneClaimStore):
+        if self.uses_lone_claims and rows == [first.id] and offers(self.store, ILoneClaimStore):
             claimed = self.store.claim_lone(first, lease=self.config.lease)
             if claimed is not None:
                 return claimed
@@ -561,3 +564,11 @@ class Coordinator:
             error,
             exc_info=not known,
         )
+
+
+def _defines_both_claims(store: IOutboxStore) -> bool:
+    """A subclass or a wrapper that overrides only ``claim`` expects to see every claim."""
+    for cls in type(store).__mro__:
+        if "claim_lone" in vars(cls):
+            return getattr(store.claim, "__func__", None) is vars(cls).get("claim")
+    return False

@@ -1,15 +1,19 @@
 """On MySQL and MariaDB, the eager publisher claims a single new row with one UPDATE."""
 
+import contextlib
 import datetime as dt
 
 import attrs
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.outbox import EagerOutboxPublisher
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import Delivered, FailedTry, OutboxStatus
+from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, message_ids
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.statements import rows_read_on_mysql, statements_of
 from tests.databases import mariadb_engine, outbox_database
 
@@ -143,3 +147,34 @@ def test_a_claim_whose_response_is_lost_does_not_wait_for_its_lease(store, outbo
 
     assert store.find("first").status is OutboxStatus.PROCESSING
     assert len(store.claim_pending(batch_size=10, lease=A_MINUTE)) == 2
+
+
+@pytest.mark.parametrize("kind", ["subclass", "wrapper"])
+def test_an_overridden_claim_gets_a_single_row_too(store, outbox, kind):
+    claimed_ids = []
+
+    class Subclass(SqlAlchemyOutboxStore):
+        def claim(self, ids, *, lease):
+            claimed_ids.extend(ids)
+            return super().claim(ids, lease=lease)
+
+    class Wrapper:
+        def claim(self, ids, *, lease):
+            claimed_ids.extend(ids)
+            return store.claim(ids, lease=lease)
+
+        def __getattr__(self, name):
+            return getattr(store, name)
+
+    subclassed = Subclass(outbox.engine, outbox.table, separate_pool=True)
+    custom_store = subclassed if kind == "subclass" else Wrapper()
+    eager = EagerOutboxPublisher(store=custom_store, publisher=ScriptedPublisher())
+    (stored,) = store.store([a_message("first")])
+
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(subclassed.close)
+        cleanup.callback(eager.shutdown)
+        eager.announce([stored], None)
+        eventually(lambda: store.find("first").status is OutboxStatus.SENT)
+
+    assert claimed_ids == [stored.id]
