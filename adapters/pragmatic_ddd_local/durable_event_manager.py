@@ -25,12 +25,17 @@ _RECEIPT = Receipt(STORED_RECEIPT)
 
 @attrs.define(eq=False, kw_only=True)
 class DurableEventManager(EventManagerBase):
-    """Confirms an event once it is stored for every subscriber. It calls no handler itself."""
+    """Confirms an event once it is stored for every subscriber. It calls no handler itself.
+
+    Attributes:
+        passes_claims: Whether the delivery store may mark outbox rows as sent; see ``OutboxClaim``.
+    """
 
     intake: IIntake
     serializer: IEventSerializer
     metrics: IEventMetrics
     longest_call: dt.timedelta
+    passes_claims: bool = False
     side_by_side: int = attrs.field(default=1, init=False)
     publishes_runs: bool = attrs.field(default=True, init=False)
     _registry: SubscriberRegistry = attrs.field(factory=SubscriberRegistry, init=False)
@@ -53,14 +58,14 @@ class DurableEventManager(EventManagerBase):
         return [self.publish(event) for event in events]
 
     def publish_stored(self, message: OutboxMessage) -> Receipt:
-        self._store([_from_outbox(message)])
+        self._store([self._from_outbox(message)])
         return _RECEIPT
 
     def publish_runs(
         self, runs: Sequence[Sequence[OutboxMessage]]
     ) -> Sequence[Sequence[Receipt | Exception]]:
         try:
-            self._store([_from_outbox(message) for run in runs for message in run])
+            self._store([self._from_outbox(message) for run in runs for message in run])
         except BrokerUnavailableError:
             raise
         except EventPublishError:  # find the invalid message
@@ -91,6 +96,6 @@ class DurableEventManager(EventManagerBase):
         except EventDeserializationError as error:
             raise EventPublishError(message_id, TOPIC, error.reason) from error
 
-
-def _from_outbox(message: OutboxMessage) -> ReceivedEvent:
-    return ReceivedEvent(message=message, outbox_claim=current_claims.get().get(message.message_id))
+    def _from_outbox(self, message: OutboxMessage) -> ReceivedEvent:
+        claim = current_claims.get().get(message.message_id) if self.passes_claims else None
+        return ReceivedEvent(message=message, outbox_claim=claim)

@@ -25,6 +25,7 @@ from pragmatic_ddd_app.runtime.read_model_loop import ReadModelLoop
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_local.durable_event_manager import DurableEventManager
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
@@ -186,4 +187,10 @@ def _storing_manager(wiring: Wiring, intake: Intake) -> IEventManager:
         serializer=messaging.serializer,
         metrics=messaging.metrics,
         longest_call=manager.longest_call,
+        passes_claims=not _overrides_mark_sent(wiring.store),
     )
+
+
+def _overrides_mark_sent(store: SqlAlchemyOutboxStore) -> bool:
+    """Return whether a subclass or a wrapper has its own ``mark_sent``, which must be called."""
+    return getattr(store.mark_sent, "__func__", None) is not SqlAlchemyOutboxStore.mark_sent

@@ -316,6 +316,25 @@ def test_a_renamed_event_needs_no_separate_mark(new_engine, database, separate_m
     assert outbox_statuses(database) == ["SENT"]
 
 
+def test_a_store_that_overrides_mark_sent_sees_every_event(engine, relay_sleeps):
+    marked = []
+
+    class AuditingStore(SqlAlchemyOutboxStore):
+        def mark_sent(self, delivered):
+            marked.extend(delivered)
+            return super().mark_sent(delivered)
+
+    app = an_app(engine, store=AuditingStore(engine, Base.metadata.tables["outbox_message"]))
+    app.subscriber("ship", event_type=Step)(lambda event: None)
+
+    with app:
+        wait_for_start(app, relay_sleeps)
+        raise_events(app, 1, "first second")
+        assert app.wait_until_idle(PATIENCE)
+
+    assert len(marked) == 2
+
+
 def test_an_async_application_in_a_translated_schema_needs_no_separate_mark(
     database, separate_marks, relay_sleeps
 ):
