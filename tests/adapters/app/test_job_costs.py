@@ -126,3 +126,18 @@ def test_jobs_that_share_a_default_key_keep_their_order(new_engine, database, cl
     assert claimed_on_insert == [True, False, False, False]
     assert notes(database, "a") == ["a1", "a2"]
     assert notes(database, "b") == ["b1", "b2"]
+
+
+@on_every_database
+def test_a_job_whose_chosen_id_is_its_key_does_not_overtake(
+    new_engine, database, claimed_on_insert
+):
+    web = an_app(new_engine(), routers=[writing_router()], roles=[])
+
+    with an_app(new_engine(), routers=[writing_router()]) as app:
+        commit(web, Write(aggregate_id="order-1", label="a1"))
+        commit(app, Write(aggregate_id="order-1", event_id="order-1", label="a2"))
+        assert app.wait_until_idle(PATIENCE)
+
+    assert claimed_on_insert == [False]
+    assert notes(database, "a") == ["a1", "a2"]

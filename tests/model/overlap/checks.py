@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from tests.model.overlap.database import Rows
 from tests.model.overlap.operations import POSTPONED_EVENT, Ledger
-from tests.model.overlap.system import DEPENDENT, MAIN, RENAMED, Setup
+from tests.model.overlap.system import DEPENDENT, MAIN, RENAMED, Setup, number_of
 
 _ERASED_PAYLOADS = (None, '"(erased)"')
 
@@ -17,9 +17,12 @@ class Outcome:
         self._ledger = ledger
         self._rows = rows
         self._effects = [(row.subscriber, row.number) for row in rows["overlap_effect"]]
-        self._outbox = {int(row.message_id): row.status for row in rows["outbox_message"]}
+        self._outbox = {number_of(row.message_id): row.status for row in rows["outbox_message"]}
         self._statuses = {
-            (MAIN if row.subscriber == RENAMED else row.subscriber, int(row.message_id)): row.status
+            (
+                MAIN if row.subscriber == RENAMED else row.subscriber,
+                number_of(row.message_id),
+            ): row.status
             for row in rows["durable_delivery"]
         }
         self._is_erased = ledger.effects_at_erasure is not None
@@ -93,7 +96,7 @@ class Outcome:
     def _wrong_timers(self) -> Iterator[str]:
         for number in self._outbox.keys() & {POSTPONED_EVENT, *self._ledger.cancelled}:
             yield f"the timer of event {number} has fired, although it is cancelled or not due"
-        waiting = {int(row.message_id) for row in self._rows["durable_timer"] if row.fire_at}
+        waiting = {number_of(row.message_id) for row in self._rows["durable_timer"] if row.fire_at}
         for number in waiting - {POSTPONED_EVENT}:
             yield f"the timer of event {number} remains"
         if self._ledger.replaced and not self._is_erased and POSTPONED_EVENT not in waiting:
@@ -115,8 +118,8 @@ def remaining_payloads(ledger: Ledger, rows: Rows) -> list[str]:
     if ledger.effects_at_erasure is None:
         return []
     return [
-        f"the payload of event {int(row.message_id)} remains in {table}"
+        f"the payload of event {number_of(row.message_id)} remains in {table}"
         for table in ("outbox_message", "durable_delivery")
         for row in rows[table]
-        if int(row.message_id) in ledger.earlier and row.payload not in _ERASED_PAYLOADS
+        if number_of(row.message_id) in ledger.earlier and row.payload not in _ERASED_PAYLOADS
     ]

@@ -76,7 +76,12 @@ def sleeping_passes_the_turn() -> Iterator[None]:
 
 
 def message_id_of(number: int) -> str:
-    return f"{number:03}"
+    """A UUIDv7, like a generated id, so that a job without a key is claimed on insert."""
+    return f"00000000-0000-7000-8000-{number:012}"
+
+
+def number_of(message_id: str) -> int:
+    return int(message_id[-12:])
 
 
 class Process:
@@ -206,7 +211,10 @@ class Process:
             subscriber = MAIN if queue.subscriber == RENAMED else queue.subscriber
             with contextlib.suppress(ClaimLostError):
                 for delivery in queue.deliveries[queue.finished :][:limit]:
-                    effect = {"subscriber": subscriber, "number": int(delivery.message.message_id)}
+                    effect = {
+                        "subscriber": subscriber,
+                        "number": number_of(delivery.message.message_id),
+                    }
                     with self.app.engine.begin() as connection:
                         self.store.complete_in(connection, [delivery])
                         connection.execute(self._effects.insert(), effect)
