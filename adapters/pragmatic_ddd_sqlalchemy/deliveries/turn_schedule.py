@@ -64,13 +64,7 @@ class SqlAlchemyTurnSchedule:
         self._insert_or_lock = TableSql(table, _INSERT_OR_LOCK)
         self._read = TableSql.portable(table, _READ, {"has_key": _HAS_KEY})
         self._update = TableSql.portable(table, _UPDATE, {"has_key": _HAS_KEY})
-        digest = hashed_key(subscriber)  # a name can be as long as the column
-        # A stored format: see ADR 0040.
-        self._row_names = {
-            "even": subscriber,
-            "even_with_burst": f"burst/{digest}/even",
-            "steady": f"burst/{digest}/steady",
-        }
+        self._digest = hashed_key(subscriber)  # a name can be as long as the column
         self._read_with_burst = TableSql.portable(table, _READ_WITH_BURST)
         self._replace = BatchSql(table).insert(
             "consumer_group subscriber last_turn_at", or_replace="last_turn_at"
@@ -132,13 +126,19 @@ class SqlAlchemyTurnSchedule:
         self, connection: sa.Connection, request: TurnRequest, burst: Burst
     ) -> Booking:
         group = self._key["group"]
+        # A stored format: see ADR 0040.
+        row_names = {
+            "even": self._key["subscriber"],
+            "even_with_burst": f"burst/{self._digest}/even/{burst.size}",
+            "steady": f"burst/{self._digest}/steady",
+        }
         self._insert_or_lock.on(connection).execute(connection, self._key)
         statement = self._read_with_burst.on(connection)
         sent_at = time.monotonic()
-        rows = statement.execute(connection, {"group": group, **self._row_names}).all()
+        rows = statement.execute(connection, {"group": group, **row_names}).all()
         clock = ClockReading(utc(rows[0].clock).timestamp(), sent_at, time.monotonic())
         times = {row.subscriber: utc(row.last_turn_at).timestamp() for row in rows}
-        last = LastTurns(**{field: times.get(name, 0.0) for field, name in self._row_names.items()})
+        last = LastTurns(**{field: times.get(name, 0.0) for field, name in row_names.items()})
         earliest = clock.database_time + request.earliest
         first_turn = burst.first_turn(last, earliest)
         is_granted = first_turn <= clock.database_time + request.latest
@@ -147,7 +147,7 @@ class SqlAlchemyTurnSchedule:
             changes = [
                 {
                     "consumer_group": group,
-                    "subscriber": self._row_names[field],
+                    "subscriber": row_names[field],
                     "last_turn_at": time_text(connection, dt.datetime.fromtimestamp(turn, dt.UTC)),
                 }
                 for field, turn in booked._asdict().items()

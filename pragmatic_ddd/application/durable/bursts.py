@@ -9,6 +9,9 @@ both kinds together:
 
 - Each call also takes an even turn, so that the other processes wait after a burst.
 - Once one of them has booked, the saved turns are void, because that process may have used them.
+
+The same rules apply to a process with a burst of another size, whose steady turns are spaced
+differently.
 """
 
 from typing import NamedTuple
@@ -19,7 +22,7 @@ class LastTurns(NamedTuple):
 
     Attributes:
         even: The last even turn of any process.
-        even_with_burst: The last even turn of a process with a burst.
+        even_with_burst: The last even turn of a process with a burst of this size.
         steady: The last turn on the schedule of the burst.
     """
 

@@ -94,6 +94,18 @@ def test_a_booking_without_a_burst_voids_the_saved_turns(schedule_of):
     assert not schedule.book(WITH_BURST).is_granted
 
 
+@on_every_database
+def test_a_smaller_burst_waits_for_the_turns_that_a_larger_one_has_used(schedule_of):
+    schedule = schedule_of("shop", "mail")
+    for _ in range(5):
+        assert schedule.book(WITH_BURST).is_granted
+
+    rejected = schedule.book(HOURLY._replace(interval=4000.0, burst=Burst(2, 4000.0, 3600.0)))
+
+    wait = rejected.first_turn - rejected.clock.database_time
+    assert wait == pytest.approx(4 * 3600 + 4000, abs=60)
+
+
 def test_the_largest_burst_can_be_booked(schedule_of):
     limit = RateLimit(1_000_000, per=dt.timedelta(days=366), burst=999_999)
 
