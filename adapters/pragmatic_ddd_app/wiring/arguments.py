@@ -20,6 +20,9 @@ from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.engine import check_same_database
+from pragmatic_ddd_sqlalchemy.deliveries.deduplication import ORIGINAL_ID_HEADER
+from pragmatic_ddd_sqlalchemy.sagas.handler import EARLY_HEADER
+from pragmatic_ddd_sqlalchemy.timers.firing import TIMER_HEADER
 
 if TYPE_CHECKING:
     from pragmatic_ddd_opentelemetry import Tracing
@@ -38,6 +41,7 @@ OWN_HEADERS = frozenset(
         message_headers.REDRIVEN,
     }
 )
+_RESERVED_HEADERS = OWN_HEADERS | {EARLY_HEADER, ORIGINAL_ID_HEADER, TIMER_HEADER}
 _DEFAULTS = MappingConfigurationSource({"outbox.poll-interval": "1s"})
 
 
@@ -131,7 +135,7 @@ def checked_headers(headers: object) -> dict[str, str]:
     for name, value in headers.items():
         if not name or not message_headers.is_valid_header(name):
             raise ValueError(f"headers: a name must be {printable}, got {safe_repr(name)}")
-        if name in OWN_HEADERS:
+        if name in _RESERVED_HEADERS:
             raise ValueError(f"headers: remove {name!r}, which the library sets")
         if not isinstance(value, str):
             raise TypeError(

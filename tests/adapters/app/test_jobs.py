@@ -270,6 +270,9 @@ def test_headers_reach_the_handler_and_take_precedence_over_all_others(new_engin
         ({"tenant": 7}, TypeError, r"must be a string, got int: pass str\(...\)"),
         ({"tenant": "two\nlines"}, ValueError, "must be printable text of at most 4096"),
         ({"previousplace": "1.0"}, ValueError, "remove 'previousplace'"),
+        ({"saga-timer": "timeout"}, ValueError, "remove 'saga-timer'"),
+        ({"saga-early-event": "{}"}, ValueError, "remove 'saga-early-event'"),
+        ({"original-event-id": "e-1"}, ValueError, "remove 'original-event-id'"),
     ],
 )
 def test_invalid_headers_are_rejected_by_enqueue(app, headers, error, message):
