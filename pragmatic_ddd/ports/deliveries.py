@@ -133,6 +133,7 @@ class ClaimedQueue:
         result: The failure of the next one.
         is_drained: Whether its release has found no further delivery in the queue.
         is_revoked: Whether a renewal has found that an operator skips its running delivery.
+        place: With ``fair_by``, the due time that keeps the queue's turn if no call is made.
     """
 
     key: str
@@ -146,6 +147,12 @@ class ClaimedQueue:
     result: DeliveryResult | None = None
     is_drained: bool = False
     is_revoked: bool = False
+    place: dt.datetime | None = None
+
+    @property
+    def keeps_place(self) -> bool:
+        """Whether a release returns it to its ``place``, because its turn is unused."""
+        return self.place is not None and not (self.finished or self.unmarked or self.result)
 
     @property
     def may_continue(self) -> bool:

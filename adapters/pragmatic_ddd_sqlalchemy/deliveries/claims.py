@@ -32,6 +32,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
     LINE_START,
     STEP_QUEUES,
     FairLines,
+    place_before_line,
 )
 from pragmatic_ddd_sqlalchemy.deliveries.queues import SHUTDOWN_TOKEN, QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows
@@ -278,21 +279,21 @@ class Claimer:
         waiting = self._waiting_for_dependencies(connection, group, request, found)
         token = new_claim_token(group.now)
         claimed = []
-        claimed_heads = []
         outdated: list[QueueRow] = []
         parked = {}
-        for queue in queues:
+        for index, queue in enumerate(queues):
             key = queue["queue_key"]
             if deliveries := self._runnable(connection, group, request, queue, rows, waiting):
+                place = place_before_line(queue, group.now, index) if request.fair_by else None
                 claimed.append(
                     ClaimedQueue(
                         key=key,
                         subscriber=request.subscriber,
                         claim_token=token,
                         deliveries=deliveries,
+                        place=place,
                     )
                 )
-                claimed_heads.append(rows[key, queue["head"]])
             elif (head := rows.get((key, queue["head"]))) and head["id"] in waiting:
                 parked[key] = _next_dependency_check(head, group.now)
             else:
@@ -302,8 +303,6 @@ class Claimer:
             {"queue_key": claim.key, "claimed": len(claim.deliveries), **lease} for claim in claimed
         ]
         self._take.execute(connection, taken)
-        if request.fair_by is not None:
-            self._lines.keep_turns(connection, group.now, claimed_heads)
         self._queues.postpone(connection, parked)
         self._queues.reschedule(connection, outdated)
         if parked and not claimed:

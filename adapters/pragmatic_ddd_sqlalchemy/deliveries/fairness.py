@@ -3,7 +3,7 @@
 Claims take queues in the order of ``due_at``. A fair claim first moves the queues that have become
 due into a *line*, which is a range of past times::
 
-    had a turn          the line: round 1, round 2, ...          due since the last claim
+    unused turns        the line: round 1, round 2, ...          due since the last claim
     ──────────────────┬───────────────────────────────────────┬──────────────────────────▶ due_at
                   LINE_START                               LINE_END
 
@@ -12,14 +12,15 @@ This is part of a claim, so the process that stores an event need not know the o
 replays and delayed events join the line as new events do. A queue is moved once for each turn, so
 the cost does not depend on the backlog or on the number of tenants.
 
-A claim moves the due time of each queue's first delivery in front of the line. If that delivery is
-not attempted, because the rate limit has no turn or the lease expires, its queue therefore comes
-first. The front of the line never moves back, which would put an import ahead of all waiting work.
+A queue that is released without a call, usually because the rate limit has no turn, goes in front
+of the line. The front of the line never moves back, which would put an import ahead of all waiting
+work.
 """
 
 import collections
 import datetime as dt
 import json
+import logging
 import threading
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
@@ -28,15 +29,11 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import ClaimRequest
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
-from pragmatic_ddd_sqlalchemy.durable.rows import (
-    ClaimRow,
-    QueueKey,
-    QueuePosition,
-    QueueRow,
-    StoredTime,
-)
+from pragmatic_ddd_sqlalchemy.durable.rows import QueueKey, QueuePosition, QueueRow, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import utc
+
+_logger = logging.getLogger(__name__)
 
 # A stored format: see ADR 0040.
 LINE_START = dt.datetime(1990, 1, 1, tzinfo=dt.UTC)
@@ -50,6 +47,8 @@ _BEFORE_LINE = dt.timedelta(days=100 * 365)
 _MAX_CLAIM_DELAY = dt.timedelta(seconds=10)
 # A tenant that is forgotten starts at the front again, and so has two turns in some rounds.
 _MAX_REMEMBERED_TENANTS = 10_000
+# Some events may lack the header on purpose, so a few of them do not show a mistake.
+_EVENTS_BEFORE_WARNING = 100
 
 
 class _Tenant(NamedTuple):
@@ -71,6 +70,12 @@ def has_place(due_at: StoredTime | None) -> bool:
     return due_at is not None and utc(due_at) < LINE_END
 
 
+def place_before_line(queue: QueueRow, now: dt.datetime, index: int) -> dt.datetime:
+    """Return the place that keeps the turn of the queue at ``index`` of a claim."""
+    due_at = utc(queue["due_at"] or now)
+    return due_at if due_at < LINE_START else now - _BEFORE_LINE + index * _MICROSECOND
+
+
 class FairLines:
     """Changes locked queues in the caller's transaction. Thread-safe."""
 
@@ -80,10 +85,11 @@ class FairLines:
         self._find = queues.select(QueueRow, by="queue_key")
         self._move = queues.update("due_at")
         self._headers = deliveries.select(_HeadHeaders, by="queue_key seq", index=QUEUE_INDEX)
-        self._move_delivery = deliveries.update("due_at")
         # Each process has its own, because shared ones would need a table.
         self._last_places: collections.OrderedDict[_Tenant, _Place] = collections.OrderedDict()
         self._delayed_since: dict[str, dt.datetime] = {}
+        self._events_without_header: collections.Counter[str] = collections.Counter()
+        self._checked_subscribers: set[str] = set()
         self._lock = threading.Lock()
 
     def add(
@@ -124,20 +130,6 @@ class FairLines:
             self._delayed_since[subscriber] = since
             return True
 
-    def keep_turns(
-        self, connection: sa.Connection, now: dt.datetime, heads: Sequence[ClaimRow]
-    ) -> None:
-        """Put the first deliveries of claimed queues in front of the line, in this order."""
-        changes = [
-            {
-                "id": head["id"],
-                "due_at": time_text(connection, now - _BEFORE_LINE + index * _MICROSECOND),
-            }
-            for index, head in enumerate(heads)
-            if not has_place(head["due_at"])
-        ]
-        self._move_delivery.execute(connection, changes)
-
     def _tenants_of(
         self, connection: sa.Connection, request: ClaimRequest, queues: Sequence[QueueRow]
     ) -> list[_Tenant]:
@@ -148,10 +140,33 @@ class FairLines:
             head["queue_key"]: _header_value(head["headers"], request.fair_by)
             for head in self._headers.fetch(connection, positions)
         }
+        self._warn_if_header_is_missing(request, values.values())
         return [
             _Tenant(request.subscriber, hash(values.get(queue["queue_key"], "")))
             for queue in queues
         ]
+
+    def _warn_if_header_is_missing(self, request: ClaimRequest, values: Collection[str]) -> None:
+        """Warn once if none of the first events has the header: its name may be misspelled."""
+        subscriber = request.subscriber
+        with self._lock:
+            if any(values):
+                self._checked_subscribers.add(subscriber)
+            if subscriber in self._checked_subscribers:
+                return
+            self._events_without_header[subscriber] += len(values)
+            count = self._events_without_header[subscriber]
+            if count < _EVENTS_BEFORE_WARNING:
+                return
+            self._checked_subscribers.add(subscriber)
+        _logger.warning(
+            "subscriber %r: none of the first %d events has the header %r that fair_by names, so "
+            "they all share one turn. Unless that is intended, check the name's spelling and case, "
+            "or set the header with Application(headers=...), enqueue or record_event",
+            subscriber,
+            count,
+            request.fair_by,
+        )
 
     def _places_in_line(
         self, connection: sa.Connection, tenants: Collection[_Tenant]

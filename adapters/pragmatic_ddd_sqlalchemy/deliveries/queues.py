@@ -307,6 +307,8 @@ class QueueRows:
             finished[claim.key] = claim.finished
             if claim.result is not None and claim.result.is_gap:
                 self._fill_gap(connection, group.now, claim, locked[claim.key])
+            if claim.keeps_place:  # reschedule keeps the place of an unclaimed queue
+                locked[claim.key].update({"claim_token": None, "due_at": claim.place})
             changed.add(claim.key)
         deleted = self.reschedule(connection, [locked[key] for key in changed], finished)
         for claim in claims:

@@ -356,7 +356,9 @@ class SqlAlchemyDeliveryStore:
 
     def _release_without_transaction(self, queues: Sequence[ClaimedQueue]) -> set[ClaimedQueue]:
         plain = [
-            queue for queue in queues if not (queue.result or queue.unmarked or queue.is_probe)
+            queue
+            for queue in queues
+            if not (queue.result or queue.unmarked or queue.is_probe or queue.keeps_place)
         ]
         if self._drained_queues is not None:
             return self._release_drained(self._drained_queues, plain)

@@ -22,7 +22,6 @@ from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
-from pragmatic_ddd_sqlalchemy.deliveries.fairness import has_place
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.selection import (
     BLOCKING,
@@ -602,6 +601,6 @@ def _entry_of(row: DeliveryRow) -> DeliveryEntry:
         last_error=row["last_error"],
         traceback=row["traceback"],
         created_at=utc(row["created_at"]),
-        due_at=utc(row["status_at"] if has_place(row["due_at"]) else row["due_at"]),
+        due_at=utc(row["due_at"]),
         status_at=utc(row["status_at"]),
     )

@@ -142,6 +142,14 @@ def test_a_claim_that_is_released_without_a_call_keeps_its_turn(store):
     assert handle(store, 6) == "a1 b1 a2 b2 a3 b3"
 
 
+def test_a_claim_that_is_released_again_stays_ahead_of_later_ones(store):
+    add(store, "a1 a2 b1")
+    store.release(next_claim(store, limit=2))
+    store.release(next_claim(store))
+
+    assert handle(store, 3) == "a1 b1 a2"
+
+
 def test_an_old_claim_that_is_released_does_not_put_an_import_first(store):
     add(store, numbered("a", 12))
     old_claim = next_claim(store)
@@ -186,7 +194,8 @@ def test_no_event_starves_behind_a_backlog_that_never_empties(
         add(store, numbered("a", 2, start=10 + 2 * len(handled)))
 
     own_backlog = 5 if tenant == "a" else 1
-    assert handled.index(label) <= (0 if setback == "expired lease" else own_backlog)
+    takeover = 1 if setback == "expired lease" else 0  # it joins the line in the next claim
+    assert handled.index(label) <= own_backlog + takeover
 
 
 def test_no_call_starts_before_a_large_backlog_is_in_line(store, monkeypatch):
@@ -294,19 +303,28 @@ def test_only_a_fair_subscriber_sends_statements_for_fairness(warm_store, engine
     plain = min(count_statements(request_for(limit=2), number) for number in range(3))
     fair = min(count_statements(fair_request(limit=2), number) for number in range(3, 6))
 
-    expected = {"postgresql": (1, 13), "mysql": (7, 13), "sqlite": (7, 13)}
+    expected = {"postgresql": (1, 12), "mysql": (7, 12), "sqlite": (7, 12)}
     assert (plain, fair) == expected[engine.dialect.name]
 
 
-def test_an_operator_sees_a_real_due_time_for_a_running_delivery(transactions, app):
-    store = SqlAlchemyDeliveryStore(transactions, TABLES, "outbox_message", HOUR)
-    store.register([SHIP])
+def test_a_delivery_keeps_its_real_due_time(store, database):
     add(store, "a1")
-    next_claim(store)
+    stored = rows(database, "SELECT due_at FROM durable_delivery")
 
-    entry = app.subscribers.named("ship").find("a1")
+    store.release(next_claim(store))
+    handle(store, 1)
 
-    assert entry.due_at == entry.created_at
+    assert rows(database, "SELECT due_at FROM durable_delivery") == stored
+
+
+@pytest.mark.parametrize(("first_headers", "warnings"), [({}, 1), ({"tenant": "acme"}, 0)])
+def test_a_header_that_no_event_has_is_reported_once(store, caplog, first_headers, warnings):
+    add(store, "a0", headers=first_headers)
+    for tenant in "abcd":
+        add(store, numbered(tenant, 60), headers={"Tenant": "acme"})
+        handle(store, 1)
+
+    assert caplog.text.count("has the header 'tenant'") == warnings
 
 
 @on_every_database
