@@ -42,7 +42,13 @@ def mariadb() -> Iterator[OutboxDatabase]:
 
 
 def _check_counts(
-    database: OutboxDatabase, *, insert: int, claim: int, dead_letter: int, begin: int
+    database: OutboxDatabase,
+    *,
+    insert_one: int,
+    insert: int,
+    claim: int,
+    dead_letter: int,
+    begin: int,
 ) -> None:
     database.store().backlog()  # a new connection checks its character set
     texts: dict[str, set[tuple[str, ...]]] = {}
@@ -54,7 +60,7 @@ def _check_counts(
                 [a_message(of=f"{size}-{number}") for number in range(size)],
                 reservation=a_reservation(),
             )
-        assert len(seen) == insert
+        assert len(seen) == (insert if size > 1 else insert_one)
         texts.setdefault("store" if size > 1 else "store one", set()).add(tuple(seen))
 
         store.release([each.claim for each in stored if each.claim is not None])
@@ -93,16 +99,17 @@ def _check_counts(
 
 @pytest.mark.service("postgresql")
 def test_the_number_of_statements_is_constant_on_postgresql(postgresql: OutboxDatabase) -> None:
-    _check_counts(postgresql, insert=1, claim=2, dead_letter=1, begin=0)
+    _check_counts(postgresql, insert_one=1, insert=1, claim=2, dead_letter=1, begin=0)
 
 
 def test_the_number_of_statements_is_constant_on_sqlite(sqlite: OutboxDatabase) -> None:
-    _check_counts(sqlite, insert=2, claim=2, dead_letter=2, begin=1)
+    _check_counts(sqlite, insert_one=2, insert=2, claim=2, dead_letter=2, begin=1)
 
 
 @pytest.mark.service("mariadb")
 def test_the_number_of_statements_is_constant_on_mariadb(mariadb: OutboxDatabase) -> None:
-    _check_counts(mariadb, insert=3, claim=3, dead_letter=2, begin=2)
+    # The server reports the id of a single row, so it is not read back.
+    _check_counts(mariadb, insert_one=2, insert=3, claim=3, dead_letter=2, begin=2)
 
 
 def _fill(database: OutboxDatabase, events: int = 3000) -> None:
