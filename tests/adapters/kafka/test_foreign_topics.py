@@ -63,7 +63,9 @@ class TestKafka(ForeignTopicTests):
             wait_for(app.dead_letters.search, _PATIENCE_SECONDS, "the dead letter")
         corrected = create(names={"amount": "sum"})
         with corrected:
-            corrected.dead_letters.redrive([one.id for one in corrected.dead_letters.search()])
+            corrected.dead_letters.redrive(
+                [letter.id for letter in corrected.dead_letters.search()]
+            )
             wait_for(lambda: "unreadable" in ids, _PATIENCE_SECONDS, "the redriven event")
 
         assert ids == ["first", "unreadable"]

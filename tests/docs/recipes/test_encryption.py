@@ -67,7 +67,9 @@ class Service:
         tables = sa.MetaData()
         tables.reflect(self.engine)
         with self.engine.connect() as connection:
-            return str([connection.execute(one.select()).all() for one in tables.tables.values()])
+            return str(
+                [connection.execute(table.select()).all() for table in tables.tables.values()]
+            )
 
 
 @pytest.fixture

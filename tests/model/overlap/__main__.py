@@ -92,13 +92,18 @@ def select(parts: Sequence[str]) -> tuple[list[Scenario], int | None]:
 
 
 def _with_words(scenarios: Sequence[Scenario], wanted: set[str]) -> list[Scenario]:
-    known = [{word for one in scenarios for word in one.words[kind]} for kind in _KINDS_OF_WORDS]
+    known = [
+        {word for scenario in scenarios for word in scenario.words[kind]}
+        for kind in _KINDS_OF_WORDS
+    ]
     if unknown := wanted.difference(*known):
         choices = "; ".join(", ".join(sorted(words)) for words in known)
         raise ValueError(f"unknown part: {', '.join(sorted(unknown))}; choose from: {choices}")
     for kind, words in zip(_KINDS_OF_WORDS, known, strict=True):
         if not wanted.isdisjoint(words):
-            scenarios = [one for one in scenarios if not wanted.isdisjoint(one.words[kind])]
+            scenarios = [
+                scenario for scenario in scenarios if not wanted.isdisjoint(scenario.words[kind])
+            ]
     return list(scenarios)
 
 

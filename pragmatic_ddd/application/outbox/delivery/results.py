@@ -83,9 +83,9 @@ class BatchResults:
         """Replace a message's result with a confirmation, unless it has been written already."""
         claimed = delivered.claimed
         count = len(self)
-        self.untried = [one for one in self.untried if one is not claimed]
-        self.failed = [one for one in self.failed if one.claimed is not claimed]
-        self.dead = [one for one in self.dead if one.claimed is not claimed]
+        self.untried = [message for message in self.untried if message is not claimed]
+        self.failed = [failure for failure in self.failed if failure.claimed is not claimed]
+        self.dead = [failure for failure in self.dead if failure.claimed is not claimed]
         if len(self) < count:
             self.sent.append(delivered)
 

@@ -356,7 +356,9 @@ def test_pre_ping_replaces_a_lost_connection_and_the_new_one_is_set_up(outbox, n
 def test_a_connection_to_a_demoted_server_is_replaced(outbox, new_store, results):
     store = new_store()
     session_id = keep_busy(store)
-    store.inspect(lambda it: it.exec_driver_sql("SET SESSION TRANSACTION READ ONLY"))
+    store.inspect(
+        lambda connection: connection.exec_driver_sql("SET SESSION TRANSACTION READ ONLY")
+    )
 
     assert store.mark_sent(results) == 1
 
