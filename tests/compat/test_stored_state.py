@@ -144,7 +144,7 @@ def test_the_schedules_of_a_burst(engine):
         transactions.close()
 
     assert stored(engine, RATE_LIMIT, "subscriber") == [
-        ("burst/e5d5b971139eefeb36d6edb9938fa246/even/5",),
+        ("burst/e5d5b971139eefeb36d6edb9938fa246/limit/5/2.0/1.0",),
         ("burst/e5d5b971139eefeb36d6edb9938fa246/steady",),
         ("ship",),
     ]

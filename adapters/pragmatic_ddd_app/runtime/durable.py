@@ -88,7 +88,9 @@ class DurableRuntime:
             if (limit := subscription.options.rate_limit) is not None:
                 table = setup.define_rate_limit_table()
                 schedule = SqlAlchemyTurnSchedule(transactions, table, group, subscription.name)
-                limiters[subscription.name] = RateLimiter(limit, schedule)
+                limiters[subscription.name] = RateLimiter(
+                    limit, schedule, subscriber=subscription.name
+                )
         subscribers = [
             attrs.evolve(subscriber, limiter=limiters.get(subscriber.name))
             for subscriber in self._handlers.build(selected)

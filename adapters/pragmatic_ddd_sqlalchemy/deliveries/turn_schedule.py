@@ -1,11 +1,14 @@
 """The rate limit table, which holds each subscriber's last booked turn.
 
 The row holds neither the limit nor the next turn, so a changed limit applies at once. A limit with
-a burst has two further rows, under names that are derived from the subscriber's; see ``LastTurns``.
+a burst has two further rows, under names that are derived from the subscriber's. One holds the
+steady turn. The other has the limit in its name and a copy of the even turn, which differs once a
+process without a burst has booked; see ``LastTurns``.
 """
 
 import datetime as dt
 import time
+from collections.abc import Iterable, Mapping
 
 import sqlalchemy as sa
 
@@ -48,8 +51,10 @@ _INSERT_OR_LOCK = {
 }
 _READ = "SELECT last_turn_at, {now} FROM {table} WHERE {has_key} {for_update}"
 _READ_WITH_BURST = """SELECT subscriber, last_turn_at, {now} AS clock FROM {table}
-WHERE consumer_group = :group AND subscriber IN (:even, :even_with_burst, :steady) {for_update}"""
+WHERE consumer_group = :group AND (subscriber = :subscriber OR subscriber LIKE :pattern)
+{for_update}"""
 _UPDATE = "UPDATE {table} SET last_turn_at = :last_turn_at WHERE {has_key}"
+_DELETE = "DELETE FROM {table} WHERE {has_key}"
 
 
 class SqlAlchemyTurnSchedule:
@@ -64,7 +69,11 @@ class SqlAlchemyTurnSchedule:
         self._insert_or_lock = TableSql(table, _INSERT_OR_LOCK)
         self._read = TableSql.portable(table, _READ, {"has_key": _HAS_KEY})
         self._update = TableSql.portable(table, _UPDATE, {"has_key": _HAS_KEY})
-        self._digest = hashed_key(subscriber)  # a name can be as long as the column
+        self._delete = TableSql.portable(table, _DELETE, {"has_key": _HAS_KEY})
+        # A stored format: see ADR 0040. A subscriber's name can be as long as the column.
+        self._prefix = f"burst/{hashed_key(subscriber)}/"
+        self._steady_name = f"{self._prefix}steady"
+        self._limit_prefix = f"{self._prefix}limit/"
         self._read_with_burst = TableSql.portable(table, _READ_WITH_BURST)
         self._replace = BatchSql(table).insert(
             "consumer_group subscriber last_turn_at", or_replace="last_turn_at"
@@ -72,10 +81,18 @@ class SqlAlchemyTurnSchedule:
 
     def book(self, request: TurnRequest) -> Booking:
         """See ``ITurnSchedule.book``."""
-        if (burst := request.burst) is not None:
-            return self._transactions.write(
-                lambda connection: self._book_with_burst(connection, request, burst)
-            )
+        burst = request.burst
+        if burst is None:
+            booking = self._book_without_burst(request)
+            if booking.is_granted or not booking.waits_for_burst(request):
+                return booking
+            # An earlier limit had a burst. If it was lower, converting its turns shortens the wait.
+            burst = Burst(1, request.interval, request.interval)
+        return self._transactions.write(
+            lambda connection: self._book_with_burst(connection, request, burst)
+        )
+
+    def _book_without_burst(self, request: TurnRequest) -> Booking:
         if self._transactions.has_writing_ctes:
             return self._transactions.single(
                 lambda connection: self._book_in_one_statement(connection, request)
@@ -125,32 +142,54 @@ class SqlAlchemyTurnSchedule:
     def _book_with_burst(
         self, connection: sa.Connection, request: TurnRequest, burst: Burst
     ) -> Booking:
-        group = self._key["group"]
-        # A stored format: see ADR 0040.
-        row_names = {
-            "even": self._key["subscriber"],
-            "even_with_burst": f"burst/{self._digest}/even/{burst.size}",
-            "steady": f"burst/{self._digest}/steady",
-        }
         self._insert_or_lock.on(connection).execute(connection, self._key)
         statement = self._read_with_burst.on(connection)
         sent_at = time.monotonic()
-        rows = statement.execute(connection, {"group": group, **row_names}).all()
+        rows = statement.execute(connection, {**self._key, "pattern": f"{self._prefix}%"}).all()
         clock = ClockReading(utc(rows[0].clock).timestamp(), sent_at, time.monotonic())
         times = {row.subscriber: utc(row.last_turn_at).timestamp() for row in rows}
-        last = LastTurns(**{field: times.get(name, 0.0) for field, name in row_names.items()})
+        stored = self._last_turns(times)
+        last = burst.converted(stored, clock.database_time + request.reach)
         earliest = clock.database_time + request.earliest
         first_turn = burst.first_turn(last, earliest)
         is_granted = first_turn <= clock.database_time + request.latest
         if is_granted:
-            booked = burst.after_booking(last, earliest, request.turns)
-            changes = [
-                {
-                    "consumer_group": group,
-                    "subscriber": row_names[field],
-                    "last_turn_at": time_text(connection, dt.datetime.fromtimestamp(turn, dt.UTC)),
-                }
-                for field, turn in booked._asdict().items()
-            ]
-            self._replace.execute(connection, changes)
+            last = burst.after_booking(last, earliest, request.turns)
+        if last != stored:  # also after a rejection, so that a conversion is done only once
+            self._store(connection, last, burst, existing_names=times)
         return Booking(first_turn, is_granted, clock)
+
+    def _last_turns(self, times: Mapping[str, float]) -> LastTurns:
+        even = times[self._key["subscriber"]]
+        burst = None
+        for name, turn in times.items():
+            if name.startswith(self._limit_prefix) and turn == even:
+                size, interval, even_interval = name.removeprefix(self._limit_prefix).split("/")
+                burst = Burst(int(size), float(interval), float(even_interval))
+        return LastTurns(even, times.get(self._steady_name, even), burst)
+
+    def _store(
+        self,
+        connection: sa.Connection,
+        last: LastTurns,
+        burst: Burst,
+        existing_names: Iterable[str],
+    ) -> None:
+        limit_name = f"{self._limit_prefix}{burst.size}/{burst.interval}/{burst.even_interval}"
+        times = {
+            self._key["subscriber"]: last.even,
+            limit_name: last.even,
+            self._steady_name: last.steady,
+        }
+        for name in existing_names:
+            if name not in times:
+                self._delete.on(connection).execute(connection, {**self._key, "subscriber": name})
+        changes = [
+            {
+                "consumer_group": self._key["group"],
+                "subscriber": name,
+                "last_turn_at": time_text(connection, dt.datetime.fromtimestamp(turn, dt.UTC)),
+            }
+            for name, turn in times.items()
+        ]
+        self._replace.execute(connection, changes)

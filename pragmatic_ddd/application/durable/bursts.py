@@ -10,8 +10,8 @@ both kinds together:
 - Each call also takes an even turn, so that the other processes wait after a burst.
 - Once one of them has booked, the saved turns are void, because that process may have used them.
 
-The same rules apply to a process with a burst of another size, whose steady turns are spaced
-differently.
+The same rules apply to a process with another burst or a lower limit. A process with a higher limit
+converts the schedules instead, because they count each recent call at the longer, earlier interval.
 """
 
 from typing import NamedTuple
@@ -22,13 +22,13 @@ class LastTurns(NamedTuple):
 
     Attributes:
         even: The last even turn of any process.
-        even_with_burst: The last even turn of a process with a burst of this size.
-        steady: The last turn on the schedule of the burst.
+        steady: The last turn on the schedule of ``burst``.
+        burst: The limit that has set ``even``, or ``None`` if it had no burst.
     """
 
     even: float
-    even_with_burst: float
     steady: float
+    burst: "Burst | None"
 
 
 class Burst(NamedTuple):
@@ -46,7 +46,7 @@ class Burst(NamedTuple):
 
     def first_turn(self, last: LastTurns, earliest: float) -> float:
         """Return the first free turn. A call whose turn is before ``earliest`` starts then."""
-        previous = last.steady if last.even == last.even_with_burst else last.even
+        previous = last.steady if last.burst == self else last.even
         return max(previous + self.interval, earliest - (self.size - 1) * self.interval)
 
     def after_booking(self, last: LastTurns, earliest: float, turns: int) -> LastTurns:
@@ -54,4 +54,22 @@ class Burst(NamedTuple):
         steady = self.first_turn(last, earliest) + (turns - 1) * self.interval
         first_even = max(last.even + self.even_interval, earliest)
         even = max(first_even + (turns - 1) * self.even_interval, steady)
-        return LastTurns(even=even, even_with_burst=even, steady=steady)
+        return LastTurns(even, steady, self)
+
+    def converted(self, last: LastTurns, booked_until: float) -> LastTurns:
+        """Return the last turns at this limit's intervals, if a lower limit has booked them.
+
+        The calls that have not been made up for at ``booked_until`` carry over as a number of
+        calls. No call that is already booked may start after that time.
+        """
+        lower = last.burst
+        if lower is None or lower.even_interval <= self.even_interval:
+            return last
+        even_calls = (last.even - booked_until) / lower.even_interval
+        even = min(last.even, booked_until + even_calls * self.even_interval)
+        if self.interval > lower.interval:  # a lower steady rate may not have covered those calls
+            return LastTurns(even, even, self)
+        used_calls = max(0.0, lower.size + (last.steady - booked_until) / lower.interval)
+        steady = booked_until - (self.size - used_calls) * self.interval
+        # A huge burst reaches back further than a database can store.
+        return LastTurns(even, min(even, max(0.0, steady)), self)

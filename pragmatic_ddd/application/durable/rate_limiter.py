@@ -7,6 +7,8 @@ twentieth of the period. All times are in seconds.
 """
 
 import collections
+import datetime as dt
+import logging
 import math
 import threading
 import time
@@ -18,10 +20,13 @@ import attrs
 from pragmatic_ddd.application.durable.bursts import Burst
 from pragmatic_ddd.application.durable.rate_limits import Permit, RateLimit
 
+_logger = logging.getLogger(__name__)
+
 _MARGIN = 0.05  # of the period
 _HORIZON = 0.5  # how far ahead a booking may begin, and how long it may last
 _CLAIM_TIME = 0.4  # a rejected caller needs time to claim its event again before the turn
 _CATCH_UP = 0.025  # a turn that has just passed is still valid, so jitter costs no throughput
+_MIN_BURST_WAIT = 5.0  # a slow database or a clock adjustment can also cause a shorter wait
 _CLOCK_RESOLUTION = 0.001  # that of SQLite
 _MIN_READINGS = 3
 _RECENT_BOOKINGS = 5
@@ -44,6 +49,11 @@ class TurnRequest(NamedTuple):
     latest: float
     burst: Burst | None = None
 
+    @property
+    def reach(self) -> float:
+        """The time from now within which all calls start that any process has booked."""
+        return self.latest + _HORIZON
+
 
 class ClockReading(NamedTuple):
     """A database time, which was read between two monotonic times."""
@@ -59,6 +69,11 @@ class Booking(NamedTuple):
     first_turn: float
     is_granted: bool
     clock: ClockReading
+
+    def waits_for_burst(self, request: TurnRequest) -> bool:
+        """Return whether the previous turn is so far ahead that only a burst explains it."""
+        previous_turn = self.first_turn - request.interval
+        return previous_turn > self.clock.database_time + request.reach + _MIN_BURST_WAIT
 
 
 class ITurnSchedule(Protocol):
@@ -96,6 +111,8 @@ class RateLimiter:
         limit: RateLimit,
         schedule: ITurnSchedule,
         monotonic: Callable[[], float] = time.monotonic,
+        *,
+        subscriber: str = "",
     ) -> None:
         period = limit.per.total_seconds()
         self._margin = period * _MARGIN
@@ -104,6 +121,7 @@ class RateLimiter:
         self._burst = None
         if burst_size > 1:
             self._burst = Burst(burst_size, self._interval, (period + self._margin) / limit.calls)
+        self._subscriber = subscriber
         self._schedule = schedule
         self._monotonic = monotonic
         self._offset = _ClockOffset()
@@ -113,6 +131,7 @@ class RateLimiter:
         self._permits: collections.deque[Permit] = collections.deque()
         self._permits_used = 0
         self._busy_until = -math.inf
+        self._reported_until = -math.inf
         self._lock = threading.Lock()
 
     def reserve(self) -> Permit:
@@ -161,7 +180,20 @@ class RateLimiter:
                 self._permits.append(Permit(starts_at, expires_at, is_granted=True))
             self._permits_used = 0
             self._busy_until = self._permits[-1].expires_at + self._interval
+        elif booking.waits_for_burst(request):
+            self._report_wait(booking)
         return booking
+
+    def _report_wait(self, booking: Booking) -> None:
+        if booking.clock.database_time < self._reported_until:
+            return
+        self._reported_until = booking.first_turn
+        _logger.warning(
+            "subscriber %r starts no call until %s: its rate limit has changed, and the calls of "
+            "a burst under the earlier limit count against the new one",
+            self._subscriber,
+            dt.datetime.fromtimestamp(booking.first_turn, dt.UTC).isoformat(timespec="seconds"),
+        )
 
     def _expiry_offset(self) -> float:
         if self._offset.readings < _MIN_READINGS:

@@ -6,7 +6,7 @@ import random
 import attrs
 import pytest
 
-from pragmatic_ddd.application.durable.bursts import LastTurns
+from pragmatic_ddd.application.durable.bursts import Burst, LastTurns
 from pragmatic_ddd.application.durable.rate_limiter import Booking, ClockReading, RateLimiter
 from pragmatic_ddd.application.durable.rate_limits import RateLimit
 
@@ -24,7 +24,7 @@ class Simulation:
     handler: float = 0.0
     now: float = 0.0
     clock_offset: float = 5000.0
-    last: LastTurns = attrs.Factory(lambda: LastTurns(0.0, 0.0, 0.0))
+    last: LastTurns = attrs.Factory(lambda: LastTurns(0.0, 0.0, None))
     booked: int = 0
     generator: random.Random = attrs.Factory(lambda: random.Random(1))
 
@@ -39,12 +39,14 @@ class Simulation:
         self.spend(self.network)
         clock = ClockReading(database_time, sent_at, self.now)
         earliest = database_time + request.earliest
+        limit = request.burst or Burst(1, request.interval, request.interval)
+        self.last = limit.converted(self.last, database_time + request.reach)
         if request.burst:
             first_turn = request.burst.first_turn(self.last, earliest)
             booked = request.burst.after_booking(self.last, earliest, request.turns)
         else:
             first_turn = max(self.last.even + request.interval, earliest)
-            booked = self.last._replace(even=first_turn + (request.turns - 1) * request.interval)
+            booked = LastTurns(first_turn + (request.turns - 1) * request.interval, 0.0, None)
         is_granted = first_turn <= database_time + request.latest
         if is_granted:
             self.last = booked
@@ -54,7 +56,7 @@ class Simulation:
 
     def limiter(self, calls, period=1, burst=None):
         limit = RateLimit(calls, dt.timedelta(seconds=period), burst=burst)
-        return RateLimiter(limit, self, lambda: self.now)
+        return RateLimiter(limit, self, lambda: self.now, subscriber="mail")
 
     def run(self, limiter, seconds=SECONDS):
         starts = []
@@ -143,3 +145,33 @@ def test_processes_with_and_without_a_burst_stay_within_the_limit_together(calls
         simulation.now += generator.choice([0, 0, generator.uniform(0, 2)])
 
     assert shortest_span(starts, calls) >= 1
+
+
+@pytest.mark.parametrize("period", [1, 60])
+def test_no_period_exceeds_a_limit_that_is_raised_again_and_again(period):
+    generator = random.Random(3)
+    for _ in range(100):
+        simulation = Simulation()
+        starts = []
+        calls = 5
+        for _ in range(5):
+            calls += generator.choice([0, 1, calls])
+            burst = generator.choice([None, 4, generator.randrange(1, calls)])
+            limiter = simulation.limiter(calls, period, burst)
+            starts += simulation.run(limiter, period * generator.choice([0.01, 0.3, 1.2]))
+            simulation.now += period * generator.choice([0, 0, 0.2])
+
+            assert len(starts) <= calls or shortest_span(starts, calls) >= period
+
+
+def test_a_wait_for_the_burst_of_an_earlier_limit_is_logged_once(caplog):
+    simulation = Simulation(clock_offset=10 * DAY)
+    earlier = simulation.limiter(20, DAY, burst=5)
+    assert sum(earlier.reserve().is_granted for _ in range(7)) == 5
+    assert not caplog.messages
+
+    limiter = simulation.limiter(20, DAY)
+    assert not any(limiter.reserve().is_granted for _ in range(3))
+
+    (message,) = caplog.messages
+    assert "'mail' starts no call until 1970-01-11T06:17:59+00:00: its rate limit has" in message

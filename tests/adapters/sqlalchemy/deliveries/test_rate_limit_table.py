@@ -14,6 +14,7 @@ from pragmatic_ddd_app import RateLimit, Router
 from pragmatic_ddd_sqlalchemy import rate_limit_ddl, rate_limit_table, validate_schema
 from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -104,6 +105,41 @@ def test_a_smaller_burst_waits_for_the_turns_that_a_larger_one_has_used(schedule
 
     wait = rejected.first_turn - rejected.clock.database_time
     assert wait == pytest.approx(4 * 3600 + 4000, abs=60)
+
+
+def daily_limiter(schedule, calls, burst=None):
+    return RateLimiter(RateLimit(calls, per=dt.timedelta(days=1), burst=burst), schedule)
+
+
+@on_every_database
+@pytest.mark.parametrize(("burst", "calls_at_once"), [(12, 8), (6, 2)])
+def test_a_raised_limit_has_its_burst_less_the_calls_already_made(
+    schedule_of, engine, burst, calls_at_once
+):
+    schedule = schedule_of("shop", "mail")
+    earlier = daily_limiter(schedule, 20, burst=6)
+    assert all(earlier.reserve().is_granted for _ in range(4))
+
+    raised = daily_limiter(schedule, 200, burst)
+    for _ in range(calls_at_once):
+        eventually(lambda: raised.reserve().is_granted)  # the last one can take a second
+
+    assert not raised.reserve().is_granted
+    assert not earlier.reserve().is_granted
+    with engine.connect() as connection:
+        assert len(connection.execute(TABLE.select()).all()) == 3
+
+
+@on_every_database
+def test_a_raised_limit_without_a_burst_makes_up_for_the_calls_at_its_own_rate(schedule_of):
+    schedule = schedule_of("shop", "mail")
+    for _ in range(5):
+        assert schedule.book(WITH_BURST).is_granted
+
+    first, second = (schedule.book(HOURLY._replace(interval=100.0)) for _ in range(2))
+
+    assert first.first_turn - first.clock.database_time == pytest.approx(5 * 100, abs=20)
+    assert second.first_turn == pytest.approx(first.first_turn, abs=0.001)
 
 
 def test_the_largest_burst_can_be_booked(schedule_of):
