@@ -19,10 +19,11 @@ work.
 
 import collections
 import datetime as dt
+import difflib
 import json
 import logging
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import sqlalchemy as sa
@@ -48,7 +49,8 @@ _MAX_CLAIM_DELAY = dt.timedelta(seconds=10)
 # A tenant that is forgotten starts at the front again, and so has two turns in some rounds.
 _MAX_REMEMBERED_TENANTS = 10_000
 # Some events may lack the header on purpose, so a few of them do not show a mistake.
-_EVENTS_BEFORE_WARNING = 100
+_EVENTS_BEFORE_WARNING = 20
+_MIN_NAME_SIMILARITY = 0.75
 
 
 class _Tenant(NamedTuple):
@@ -136,36 +138,39 @@ class FairLines:
         positions = [
             QueuePosition(queue_key=queue["queue_key"], seq=queue["head"]) for queue in queues
         ]
-        values = {
-            head["queue_key"]: _header_value(head["headers"], request.fair_by)
+        name = request.fair_by or ""
+        headers = {
+            head["queue_key"]: _parsed_headers(head["headers"])
             for head in self._headers.fetch(connection, positions)
         }
-        self._warn_if_header_is_missing(request, values.values())
+        self._warn_if_header_is_missing(request.subscriber, name, headers.values())
+        values = {key: str(found.get(name, "")) for key, found in headers.items()}
         return [
             _Tenant(request.subscriber, hash(values.get(queue["queue_key"], "")))
             for queue in queues
         ]
 
-    def _warn_if_header_is_missing(self, request: ClaimRequest, values: Collection[str]) -> None:
+    def _warn_if_header_is_missing(
+        self, subscriber: str, name: str, events: Collection[Mapping[str, object]]
+    ) -> None:
         """Warn once if none of the first events has the header: its name may be misspelled."""
-        subscriber = request.subscriber
         with self._lock:
-            if any(values):
+            if any(headers.get(name) for headers in events):
                 self._checked_subscribers.add(subscriber)
             if subscriber in self._checked_subscribers:
                 return
-            self._events_without_header[subscriber] += len(values)
+            self._events_without_header[subscriber] += len(events)
             count = self._events_without_header[subscriber]
             if count < _EVENTS_BEFORE_WARNING:
                 return
             self._checked_subscribers.add(subscriber)
         _logger.warning(
             "subscriber %r: none of the first %d events has the header %r that fair_by names, so "
-            "they all share one turn. Unless that is intended, check the name's spelling and case, "
-            "or set the header with Application(headers=...), enqueue or record_event",
+            "they all count as one tenant. Unless that is intended, %s",
             subscriber,
             count,
-            request.fair_by,
+            name,
+            _advice_for_missing_header(name, events),
         )
 
     def _places_in_line(
@@ -190,8 +195,20 @@ class FairLines:
         return {tenant: place for tenant, place in remembered.items() if place in current}
 
 
-def _header_value(headers: str | None, name: str | None) -> str:
+def _parsed_headers(text: str | None) -> Mapping[str, object]:
     try:
-        return str(json.loads(headers or "{}").get(name, ""))
-    except (AttributeError, TypeError, ValueError):  # the claim dead-letters an unreadable row
-        return ""
+        headers = json.loads(text or "{}")
+    except (TypeError, ValueError):  # the claim dead-letters an unreadable row
+        return {}
+    return headers if isinstance(headers, dict) else {}
+
+
+def _advice_for_missing_header(name: str, events: Iterable[Mapping[str, object]]) -> str:
+    present = {other.lower(): other for headers in events for other in headers if other != name}
+    advice = (
+        "set the header with Application(headers=...), enqueue or record_event. Events and jobs "
+        f"that a handler creates inherit it only with Application(propagate=[{name!r}])"
+    )
+    if similar := difflib.get_close_matches(name.lower(), present, 1, _MIN_NAME_SIMILARITY):
+        return f"write fair_by={present[similar[0]]!r}, which these events have, or {advice}"
+    return advice

@@ -327,6 +327,23 @@ def test_a_header_that_no_event_has_is_reported_once(store, caplog, first_header
     assert caplog.text.count("has the header 'tenant'") == warnings
 
 
+@pytest.mark.parametrize(
+    ("present", "advice"),
+    [
+        ("TENANT", "intended, write fair_by='TENANT', which these events have"),
+        ("tenant_id", "intended, write fair_by='tenant_id', which these events have"),
+        ("causation-id", "intended, set the header"),
+    ],
+)
+def test_the_warning_names_a_similar_header_and_propagate(store, caplog, present, advice):
+    add(store, numbered("a", 30), headers={present: "acme"})
+
+    handle(store, 1)
+
+    assert advice in caplog.text
+    assert "Application(propagate=['tenant'])" in caplog.text
+
+
 @on_every_database
 def test_a_job_waits_for_few_calls_although_the_handler_is_fast(new_engine, database):
     router = Router()
