@@ -9,6 +9,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Job
+from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.domain.scheduling import TimerRequest
 
 _IGNORED = frozenset({"event_id", "occurred_at", "aggregate_version", "event_index"})
@@ -81,7 +82,7 @@ def _ignored_fields(expected: DomainEvent) -> frozenset[str]:
     ignored = _IGNORED
     if expected.operation_code is None:
         ignored |= {"operation_code"}
-    if isinstance(expected, Job) and expected.aggregate_id == expected.event_id:  # its default key
+    if isinstance(expected, Job) and expected.aggregate_id == default_job_key(expected.event_id):
         ignored |= {"aggregate_id"}
     return ignored
 

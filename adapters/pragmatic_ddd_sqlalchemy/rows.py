@@ -28,9 +28,6 @@ from pragmatic_ddd_sqlalchemy.tables import (
     UNCONFIRMED_AT,
 )
 
-# Matches a message id that the library may have generated.
-UUID7_START = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-")
-
 # PostgreSQL cannot store NUL, and a lone surrogate cannot be encoded for any database.
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 # A token that matches no row. It is not empty because MariaDB can be configured to treat an empty

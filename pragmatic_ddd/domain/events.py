@@ -174,9 +174,20 @@ else:
     _JobBase = DomainEvent
 
 
+def default_job_key(event_id: str) -> str:
+    """Return the key of a job that was given none, by which a store recognizes such a job.
+
+    The prefix sets it apart from a key that the caller has chosen, which may equal the event id.
+    """
+    # A stored format: see ADR 0040.
+    return f"no-key:{event_id}"
+
+
 def _default_key(job: DomainEvent) -> str:
-    # A subclass that redeclares event_id has none yet.
-    return getattr(job, "event_id", None) or uuid7_text()
+    event_id = getattr(job, "event_id", None)  # a subclass that redeclares it has none yet
+    if event_id and len(key := default_job_key(event_id)) <= MAX_ID_LENGTH:
+        return key
+    return default_job_key(uuid7_text())
 
 
 class Job(_JobBase):
@@ -189,7 +200,7 @@ class Job(_JobBase):
 
     Attributes:
         aggregate_id: The job's key. Jobs with the same name and key run one at a time. By default,
-            it is the job's unique ``event_id``, so the job waits for no other.
+            it is derived from the unique ``event_id``, so the job waits for no other.
     """
 
     if not MYPY:

@@ -12,6 +12,7 @@ A lower version is normal in these cases, which are not reported:
 
 import itertools
 import logging
+import re
 from collections.abc import Sequence
 
 import attrs
@@ -22,10 +23,10 @@ from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchQuery, BatchSql, co
 from pragmatic_ddd_sqlalchemy.dialects.delivery_sql import HAS_LATER_VERSION, IS_LATER_VERSION
 from pragmatic_ddd_sqlalchemy.durable.rows import QueuePosition, QueueRow
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
-from pragmatic_ddd_sqlalchemy.rows import UUID7_START
 
 _logger = logging.getLogger(__name__)
 
+_UUID7_START = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-")
 
 _LAST_SEQ = "t.tail + b.seq - 1"  # the tail already includes the new deliveries
 # In MySQL and SQLite, NULL sorts first and an index ends with the row id. So this reads the last
@@ -116,7 +117,7 @@ def warn_of_late_events(rows: NewRows, queues: Sequence[ReservedQueue]) -> None:
 
 
 def _comparable_version(delivery: NewDelivery) -> int | None:
-    return delivery["aggregate_version"] if UUID7_START.match(delivery["message_id"]) else None
+    return delivery["aggregate_version"] if _UUID7_START.match(delivery["message_id"]) else None
 
 
 def _is_broadcast(delivery: NewDelivery) -> bool:

@@ -13,11 +13,12 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.ports.outbox_message import Reservation
 from pragmatic_ddd_sqlalchemy.connections.limits import TIDB_PROBLEM, limits_of
 from pragmatic_ddd_sqlalchemy.dialects.sql import TABLE, Sql
 from pragmatic_ddd_sqlalchemy.outbox_indexes import index_name
-from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, ENTRY_COLUMNS, UUID7_START, Row, as_json
+from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, ENTRY_COLUMNS, Row, as_json
 
 T = TypeVar("T")
 
@@ -394,10 +395,6 @@ def claimable_on_insert(
 
 
 def _is_job_without_key(row: Mapping[str, Any]) -> bool:
-    """A job's name is its aggregate type, and its default key is its own generated id.
-
-    An id that the caller has chosen, such as an order number, may be the key of earlier jobs too.
-    """
+    """A job's name is its aggregate type, and its default key is derived from its unique id."""
     is_job = row["aggregate_type"] == row["event_type"] and row["aggregate_version"] is None
-    is_own_key = row["aggregate_id"] == row["message_id"]
-    return bool(is_job and is_own_key and UUID7_START.match(row["message_id"]))
+    return bool(is_job and row["aggregate_id"] == default_job_key(row["message_id"]))

@@ -129,14 +129,15 @@ def test_jobs_that_share_a_default_key_keep_their_order(new_engine, database, cl
 
 
 @on_every_database
+@pytest.mark.parametrize("order_id", ["order-1", "01a2bf5a-4900-72e0-87a0-36ff93ee415b"])
 def test_a_job_whose_chosen_id_is_its_key_does_not_overtake(
-    new_engine, database, claimed_on_insert
+    new_engine, database, claimed_on_insert, order_id
 ):
     web = an_app(new_engine(), routers=[writing_router()], roles=[])
 
     with an_app(new_engine(), routers=[writing_router()]) as app:
-        commit(web, Write(aggregate_id="order-1", label="a1"))
-        commit(app, Write(aggregate_id="order-1", event_id="order-1", label="a2"))
+        commit(web, Write(aggregate_id=order_id, label="a1"))
+        commit(app, Write(aggregate_id=order_id, event_id=order_id, label="a2"))
         assert app.wait_until_idle(PATIENCE)
 
     assert claimed_on_insert == [False]

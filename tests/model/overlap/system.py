@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -76,7 +77,7 @@ def sleeping_passes_the_turn() -> Iterator[None]:
 
 
 def message_id_of(number: int) -> str:
-    """A UUIDv7, like a generated id, so that a job without a key is claimed on insert."""
+    """A UUIDv7, like a generated id."""
     return f"00000000-0000-7000-8000-{number:012}"
 
 
@@ -146,8 +147,8 @@ class Process:
 
     def encode(self, number: int) -> OutboxMessage:
         message_id = message_id_of(number)
-        # A job's name is its aggregate type, and its default key is its id.
-        job_key = (Changed.event_type, message_id)
+        # A job's name is its aggregate type.
+        job_key = (Changed.event_type, default_job_key(message_id))
         aggregate_type, aggregate_id = AGGREGATE if self.setup.is_versioned else job_key
         event = Changed(
             event_id=message_id,
