@@ -117,6 +117,9 @@ __all__ = [
 ]
 
 
+_IN_PROCESS = "in-process"  # the topic of the local event managers, which have no broker
+
+
 class PragmaticError(Exception):
     """Base class of the library's exceptions.
 
@@ -396,7 +399,7 @@ class EventPublishError(InfrastructureError):
         self.reason = reason
 
     def __str__(self) -> str:
-        if self.topic == "in-process":  # the local event managers have no broker
+        if self.topic == _IN_PROCESS:
             return f"event {self.event_id} was not delivered in-process: {self.reason}"
         return (
             f"broker did not confirm event {self.event_id} on topic {self.topic!r}: {self.reason}"
@@ -415,6 +418,8 @@ class BrokerUnavailableError(EventPublishError):
     """The broker is unreachable. The failure does not count as an attempt for any event."""
 
     def __str__(self) -> str:
+        if self.topic == _IN_PROCESS:
+            return super().__str__()
         return (
             f"broker is not available for event {self.event_id} on topic {self.topic!r}: "
             f"{self.reason}"

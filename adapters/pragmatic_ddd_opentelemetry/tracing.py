@@ -16,7 +16,7 @@ from opentelemetry.trace import TracerProvider
 
 from pragmatic_ddd.application.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.application.durable.config import RetryLater
-from pragmatic_ddd.application.outbox.encoding import HeaderSource
+from pragmatic_ddd.application.outbox.encoding import HeaderSource, headers_from
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.ports import IEventManager
@@ -66,7 +66,7 @@ class Tracing:
         def with_trace_context() -> Mapping[str, str]:
             if self._spans.tracer() is None:
                 return headers()
-            own = dict(headers())
+            own = headers_from(headers)
             return own if TRACEPARENT in own else self._spans.current_headers() | own
 
         return with_trace_context

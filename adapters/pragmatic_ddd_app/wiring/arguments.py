@@ -139,11 +139,20 @@ def checked_headers(headers: object) -> dict[str, str]:
             raise ValueError(f"headers: remove {name!r}, which the library sets")
         if not isinstance(value, str):
             raise TypeError(
-                f"headers[{name!r}] must be a string, got {type(value).__name__}: pass str(...)"
+                f"headers[{name!r}] must be a string, got {type(value).__name__}: "
+                f"{_conversion_advice(value)}"
             )
         if not message_headers.is_valid_header(value):
             raise ValueError(f"headers[{name!r}] must be {printable}")
     return dict(headers)
+
+
+def _conversion_advice(value: object) -> str:
+    if value is None:
+        return "omit a header that has no value"
+    if isinstance(value, bytes | bytearray):
+        return "decode it"
+    return "pass str(...)"
 
 
 def settings_source(

@@ -39,6 +39,22 @@ def _no_headers() -> Mapping[str, str]:
     return {}
 
 
+def headers_from(source: HeaderSource) -> dict[str, str]:
+    """Call an application's ``headers`` function, and return a copy of its result.
+
+    Raises:
+        TypeError: The result is not a mapping. The error omits it, because it may be a secret.
+    """
+    headers = source()
+    try:
+        return dict(headers)
+    except (TypeError, ValueError) as error:
+        raise TypeError(
+            'the headers function must return a mapping, such as {"tenant": "acme"} or {}, got '
+            f"{type(headers).__name__}"
+        ) from error
+
+
 @attrs.frozen(kw_only=True)
 class EventEncoding:
     """Encodes events as messages and decodes them again. Thread-safe.
@@ -157,7 +173,7 @@ class EventEncoding:
         return "make the event smaller or increase largest_payload_bytes"
 
     def _headers_of(self, event: DomainEvent) -> dict[str, str]:
-        headers = headers_inherited_by(event) | dict(self.headers()) | headers_given_to(event)
+        headers = headers_inherited_by(event) | headers_from(self.headers) | headers_given_to(event)
         if event.operation_code is not None:
             headers[OPERATION_CODE] = event.operation_code
         for name, value in headers.items():

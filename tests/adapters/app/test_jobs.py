@@ -268,6 +268,8 @@ def test_headers_reach_the_handler_and_take_precedence_over_all_others(new_engin
         ({"": "acme"}, ValueError, "a name must be printable text"),
         ({7: "acme"}, ValueError, "a name must be printable text"),
         ({"tenant": 7}, TypeError, r"must be a string, got int: pass str\(...\)"),
+        ({"tenant": None}, TypeError, "got NoneType: omit a header that has no value$"),
+        ({"tenant": b"acme"}, TypeError, "got bytes: decode it$"),
         ({"tenant": "two\nlines"}, ValueError, "must be printable text of at most 4096"),
         ({"previousplace": "1.0"}, ValueError, "remove 'previousplace'"),
         ({"saga-timer": "timeout"}, ValueError, "remove 'saga-timer'"),
@@ -278,3 +280,16 @@ def test_headers_reach_the_handler_and_take_precedence_over_all_others(new_engin
 def test_invalid_headers_are_rejected_by_enqueue(app, headers, error, message):
     with app.session() as session, pytest.raises(error, match=message):
         enqueue(session, Write(label=""), headers=headers)
+
+
+@pytest.mark.parametrize("result", ["acme", None])
+def test_a_headers_function_must_return_a_mapping(new_engine, result):
+    app = an_app(new_engine(), routers=[writing_router()], headers=lambda: result, roles=[])
+
+    with pytest.raises(TypeError, match="the headers function must return a mapping, such as"):
+        commit(app, Write(label=""))
+
+
+def test_the_default_key_is_valid_for_the_longest_event_id():
+    assert Write(event_id="e-1", label="").aggregate_id == "no-key:e-1"
+    assert Write(event_id="e" * 200, label="").aggregate_id.startswith("no-key:")

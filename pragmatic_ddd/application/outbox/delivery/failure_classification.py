@@ -137,7 +137,7 @@ class BrokerHealth:
             self._next_probe = None
             self._is_probing = False
         if was_down:
-            _logger.info("the broker is available again; sending resumes")
+            _logger.info("the outage is over; sending resumes")
 
     def batch_went_well(self, limit: int) -> None:
         """Record a successful batch, which doubles the batch size while ramping up."""

@@ -14,7 +14,7 @@ from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.delivery.failure_classification import ResultClassifier
 from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults
 from pragmatic_ddd.application.outbox.delivery.sending import LaneDelivery, lanes
-from pragmatic_ddd.errors import UnknownEventTypeError
+from pragmatic_ddd.errors import BrokerUnavailableError, UnknownEventTypeError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, PublishPath, Receipt
 from pragmatic_ddd.testing.faults import (
     ScriptedPublisher,
@@ -520,3 +520,9 @@ def test_messages_are_sent_despite_an_invalid_concurrency_limit(
     assert len(outcome.sent) == 3
     errors = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert len(errors) == (0 if isinstance(said, int) else 1)
+
+
+def test_an_outage_in_process_does_not_mention_a_broker():
+    error = BrokerUnavailableError("e-1", "in-process", "connection lost")
+
+    assert str(error) == "event e-1 was not delivered in-process: connection lost"
