@@ -8,10 +8,12 @@ without its guard counts as failed, through either the test timeout or the proce
 """
 
 import argparse
+import compileall
 import os
 import shutil
 import subprocess
 import sys
+from py_compile import PycInvalidationMode
 
 from tests import servers
 from tests.acceptance.guards.guard import ROOT, Guard
@@ -74,6 +76,8 @@ def _copy_checkout() -> None:
             target = _COPY / name
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(ROOT / name, target)
+    # Each run would otherwise compile the project. A hash, unlike a time, notices every change.
+    compileall.compile_dir(_COPY, quiet=1, invalidation_mode=PycInvalidationMode.CHECKED_HASH)
 
 
 def _verdict(guard: Guard) -> str:

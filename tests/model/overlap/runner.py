@@ -130,7 +130,7 @@ class Runner:
         if second.has_waited:  # it has not run in one piece
             return 0
         remaining = first.steps[step:]
-        dependent = (not step.is_independent_of(second.steps) for step in remaining)
+        dependent = (not later.is_independent_of(second.steps) for later in remaining)
         return next((index for index, found in enumerate(dependent) if found), len(remaining))
 
     def _run_with_deadline(self, name: str, scenario: Scenario, step: int | None) -> list[str]:
