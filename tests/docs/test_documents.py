@@ -4,11 +4,13 @@ import ast
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests import servers
+from tests.docs.forked_pages import PRELOADED, run_in_fork
 from tests.docs.page import program, python_blocks
 from tests.script import child_environment
 
@@ -53,10 +55,45 @@ def _cases() -> list[object]:
     return cases
 
 
+@pytest.fixture(scope="module")
+def preloaded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.Popen[str]]:
+    folder = tmp_path_factory.mktemp("preloaded")
+    with subprocess.Popen(
+        [sys.executable, *_WARNINGS, "-m", "tests.docs.forked_pages"],
+        cwd=folder,
+        env=_environment(folder),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
+        yield process
+
+
 @pytest.mark.parametrize(("page", "services"), _cases())
 def test_page_code_runs_and_prints_the_documented_output(
-    page: Path, services: list[str], tmp_path: Path
+    page: Path, services: list[str], tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
+    if not services and f"from {PRELOADED} import" in program(page):
+        exit_code, output = run_in_fork(request.getfixturevalue("preloaded"), page, tmp_path)
+    else:
+        exit_code, output = _run_in_new_process(page, services, tmp_path)
+
+    assert exit_code == 0, output
+
+
+def test_a_page_that_prints_something_else_fails_in_a_fork(
+    preloaded: subprocess.Popen[str], tmp_path: Path
+) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("```python\nprint(1 + 1)\n```\n\n```text\n3\n```\n")
+
+    exit_code, output = run_in_fork(preloaded, page, tmp_path)
+
+    assert exit_code == 1
+    assert "printed\n2\n\ninstead of\n3" in output
+
+
+def _environment(log_folder: Path) -> dict[str, str]:
     library = servers.rocketmq_library()
     environment = child_environment(
         NAME_SERVER=servers.rocketmq_name_server(),
@@ -64,24 +101,25 @@ def test_page_code_runs_and_prints_the_documented_output(
         BOOTSTRAP_SERVERS=servers.kafka_bootstrap(),
         RABBITMQ_URL=servers.rabbitmq_url(),
         REDIS_URL=servers.redis_url(),
-        ROCKETMQ_CLIENT_LOG_DIR=str(tmp_path),
+        ROCKETMQ_CLIENT_LOG_DIR=str(log_folder),
     )
     if library is not None:
         environment["PRAGMATIC_DDD_ROCKETMQ_LIBRARY"] = str(library)
+    return environment
 
+
+def _run_in_new_process(page: Path, services: list[str], folder: Path) -> tuple[int, str]:
     python = servers.grpc_python() if "rocketmq-grpc" in services else sys.executable
-
     done = subprocess.run(
         [python, *_WARNINGS, "-m", "tests.docs.page", str(page), *services],
-        cwd=tmp_path,
-        env=environment,
+        cwd=folder,
+        env=_environment(folder),
         capture_output=True,
         text=True,
         timeout=110,
         check=False,
     )
-
-    assert done.returncode == 0, done.stdout + done.stderr
+    return done.returncode, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("page", _PAGES_WITH_CODE, ids=lambda page: str(page.relative_to(_ROOT)))

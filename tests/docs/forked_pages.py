@@ -1,0 +1,58 @@
+"""Runs each page in a fork of one process that has already imported ``pragmatic_ddd_app``.
+
+That import takes longer than the code of most pages. A fork is otherwise like ``tests.docs.page``:
+it has its own working directory, shares no state with other pages, and exits normally.
+"""
+
+import gc
+import importlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.docs.page import run
+
+PRELOADED = "pragmatic_ddd_app"
+_TIMEOUT_SECONDS = 100
+_OUTPUT = "page.log"
+
+
+def run_in_fork(parent: subprocess.Popen[str], page: Path, folder: Path) -> tuple[int, str]:
+    """Have a process that runs this module run a page. Return the exit code and the output."""
+    assert parent.stdin is not None
+    assert parent.stdout is not None
+    print(json.dumps([str(page), str(folder)]), file=parent.stdin, flush=True)
+    exit_code = int(parent.stdout.readline())
+    return exit_code, (folder / _OUTPUT).read_text(errors="replace")
+
+
+def main() -> None:
+    importlib.import_module(PRELOADED)
+    gc.freeze()  # a collection in a fork would copy every memory page
+    for request in sys.stdin:
+        page, folder = json.loads(request)
+        child = os.fork()
+        if child == 0:
+            _run_page(page, folder)
+            return
+        _, status = os.waitpid(child, 0)
+        print(os.waitstatus_to_exitcode(status), flush=True)
+
+
+def _run_page(page: str, folder: str) -> None:
+    signal.alarm(_TIMEOUT_SECONDS)
+    os.chdir(folder)
+    sys.path[0] = folder
+    sys.argv[1:] = [page]
+    with Path(os.devnull).open("rb") as no_input, Path(_OUTPUT).open("wb") as output:
+        os.dup2(no_input.fileno(), sys.stdin.fileno())
+        os.dup2(output.fileno(), sys.stdout.fileno())
+        os.dup2(output.fileno(), sys.stderr.fileno())
+    run(Path(page), frozenset())
+
+
+if __name__ == "__main__":
+    main()
