@@ -17,6 +17,7 @@ from pathlib import Path
 from tests.services.command_line import print_error
 from tests.services.disposable import disposable
 from tests.services.error import ServiceError
+from tests.suites import WITHOUT_CA_BUNDLE
 
 _MEMORY = Path("/dev/shm")
 _MIN_FREE_BYTES = 4 * 2**30
@@ -42,6 +43,8 @@ def _in_memory() -> Path | None:
 
 def _test(url: str, arguments: Sequence[str]) -> int:
     variables = {"PRAGMATIC_DDD_MARIADB_URL": url, "PRAGMATIC_DDD_SERVICES": "mariadb"}
+    if "not slow" in arguments:
+        variables |= WITHOUT_CA_BUNDLE
     command = [sys.executable, "-m", "pytest", "-k", "needs_mariadb", *arguments]
     return subprocess.run(command, env=os.environ | variables, check=False).returncode
 

@@ -88,7 +88,11 @@ VARIANTS = {
     "adapters/sqlalchemy/connections/test_forking_processes.py": [
         r"test_queued_events_are_sent_\w+\[(postgresql|mariadb)-(?!the end of the script)",
         r"test_queued_events_are_sent_\w+\[sqlite-sys.exit",
+        # The wait is in Python. CI has both moments on SQLite, and the driver's on PostgreSQL.
+        r"test_a_fork_waits_for_a_thread_that_is_connecting\[(mariadb|postgresql-connect)",
     ],
+    # psycopg prepares statements in the same way in both modes. CI has the synchronous one.
+    "adapters/cli/test_pgbouncer.py": [r"test_commands_can_be_repeated_\w+\[\+psycopg_async"],
     # The logic is in Python, not in SQL. CI has it on SQLite and PostgreSQL.
     r"adapters/sqlalchemy/(session/test_tracking\w*|store/test_event_evolution).py": [
         r"\w+\[mariadb",

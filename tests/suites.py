@@ -46,11 +46,11 @@ _SUITES = {
     "durable": (_WAITING, [f"{_SQLALCHEMY}/{name}" for name in ("deliveries", "timers", "sagas")]),
     # One suite, because these use fixed topic and queue names.
     "docs_examples": (_BUSY, ["tests/docs", "tests/examples"]),
+    "operations": (_WAITING, [f"{_SQLALCHEMY}/operations", f"{_SQLALCHEMY}/read_models"]),
     "rabbitmq": (_WAITING, ["tests/adapters/rabbitmq"]),
     "redis": (_WAITING, ["tests/adapters/redis"]),
     "acceptance": (_BUSY, ["tests/acceptance"]),
     "contracts": (_BUSY, ["tests/contracts"]),
-    "operations": (_WAITING, [f"{_SQLALCHEMY}/operations", f"{_SQLALCHEMY}/read_models"]),
     "unit": (_WAITING, ["tests/unit"]),
     "compat": (_WAITING, ["tests/compat"]),
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
@@ -58,7 +58,7 @@ _SUITES = {
 _PHASES = {"serverless": "not needs_server", "server": "needs_server"}
 # PyMySQL parses the system's CA bundle for every connection, which takes 30 ms of CPU time. The
 # test servers do not need it, but downloads may: the wheel's tests and some slow tests download.
-_WITHOUT_CA_BUNDLE = {"SSL_CERT_FILE": os.devnull}
+WITHOUT_CA_BUNDLE = {"SSL_CERT_FILE": os.devnull}
 _LOGS = ROOT / "build" / "tests"
 _POLL_SECONDS = 0.05
 _MEMORY = Path("/dev/shm")
@@ -184,7 +184,7 @@ def _suite(name: str, selection: Sequence[str], *, includes_slow: bool, phase: s
     if phase:
         markers.append(_PHASES[phase])
     options = ["-m", " and ".join(markers)] if markers else []
-    variables = {} if includes_slow or "tests/wheel" in folders else _WITHOUT_CA_BUNDLE
+    variables = {} if includes_slow or "tests/wheel" in folders else WITHOUT_CA_BUNDLE
     python = str(servers.grpc_python()) if name == "rocketmq_grpc" else sys.executable
     logs = _log_folder(phase)
     command = [python, "-m", "pytest", "--durations=10", "-o", f"cache_dir={logs / name}"]
