@@ -3,10 +3,12 @@
 The row holds neither the limit nor the next turn, so a changed limit applies at once. A limit with
 a burst has two further rows, under names that are derived from the subscriber's. One holds the
 steady turn. The other has the limit in its name and a copy of the even turn, which differs once a
-process without a burst has booked; see ``LastTurns``.
+process without a burst has booked; see ``LastTurns``. A lower limit leaves the row of a higher
+one in place, so that the higher limit still knows of its own last burst.
 """
 
 import datetime as dt
+import math
 import time
 from collections.abc import Iterable, Mapping
 
@@ -149,7 +151,11 @@ class SqlAlchemyTurnSchedule:
         clock = ClockReading(utc(rows[0].clock).timestamp(), sent_at, time.monotonic())
         times = {row.subscriber: utc(row.last_turn_at).timestamp() for row in rows}
         stored = self._last_turns(times)
-        last = burst.converted(stored, clock.database_time + request.reach)
+        booked_until = clock.database_time + request.reach
+        own_last_turn = times.get(self._name_of(burst), -math.inf)
+        # Until then, converting a lower limit's turns would renew a burst that this one has used.
+        burst_earned_at = own_last_turn + burst.size * burst.interval
+        last = stored if booked_until < burst_earned_at else burst.converted(stored, booked_until)
         earliest = clock.database_time + request.earliest
         first_turn = burst.first_turn(last, earliest)
         is_granted = first_turn <= clock.database_time + request.latest
@@ -164,9 +170,15 @@ class SqlAlchemyTurnSchedule:
         burst = None
         for name, turn in times.items():
             if name.startswith(self._limit_prefix) and turn == even:
-                size, interval, even_interval = name.removeprefix(self._limit_prefix).split("/")
-                burst = Burst(int(size), float(interval), float(even_interval))
+                burst = self._limit_named(name)
         return LastTurns(even, times.get(self._steady_name, even), burst)
+
+    def _name_of(self, burst: Burst) -> str:
+        return f"{self._limit_prefix}{burst.size}/{burst.interval}/{burst.even_interval}"
+
+    def _limit_named(self, name: str) -> Burst:
+        size, interval, even_interval = name.removeprefix(self._limit_prefix).split("/")
+        return Burst(int(size), float(interval), float(even_interval))
 
     def _store(
         self,
@@ -175,14 +187,17 @@ class SqlAlchemyTurnSchedule:
         burst: Burst,
         existing_names: Iterable[str],
     ) -> None:
-        limit_name = f"{self._limit_prefix}{burst.size}/{burst.interval}/{burst.even_interval}"
         times = {
             self._key["subscriber"]: last.even,
-            limit_name: last.even,
+            self._name_of(burst): last.even,
             self._steady_name: last.steady,
         }
         for name in existing_names:
-            if name not in times:
+            is_higher_limit = (
+                name.startswith(self._limit_prefix)
+                and self._limit_named(name).even_interval < burst.even_interval
+            )
+            if name not in times and not is_higher_limit:
                 self._delete.on(connection).execute(connection, {**self._key, "subscriber": name})
         changes = [
             {

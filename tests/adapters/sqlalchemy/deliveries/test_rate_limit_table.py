@@ -142,6 +142,38 @@ def test_a_raised_limit_without_a_burst_makes_up_for_the_calls_at_its_own_rate(s
     assert second.first_turn == pytest.approx(first.first_turn, abs=0.001)
 
 
+def calls_started(schedule, burst, seconds_from_now):
+    """Book all turns that are free at a later time, and return their number."""
+    request = TurnRequest(1, burst.interval, seconds_from_now, seconds_from_now + 0.5, burst)
+    calls = 0
+    while schedule.book(request).is_granted:
+        calls += 1
+    return calls
+
+
+@on_every_database
+def test_a_process_with_the_earlier_limit_does_not_renew_the_burst_of_a_raised_one(schedule_of):
+    schedule = schedule_of("shop", "mail")
+    earlier = Burst(2, 2000 / 9, 2000 / 10)  # 10 calls in 2,000 seconds
+    raised = Burst(11, 2000 / 10, 2000 / 20)  # 20 calls
+    assert calls_started(schedule, raised, 0) == 11
+    assert calls_started(schedule, earlier, 1300) == 1
+
+    later_calls = calls_started(schedule, raised, 1300) + calls_started(schedule, raised, 1900)
+
+    assert 0 < later_calls <= 20 - 12
+
+
+def test_a_limit_that_is_restored_much_later_applies_at_once(schedule_of):
+    schedule = schedule_of("shop", "mail")
+    lower = Burst(2, 2000 / 9, 2000 / 10)
+    higher = Burst(11, 2000 / 10, 2000 / 20)
+    assert calls_started(schedule, higher, 0) == 11
+    assert calls_started(schedule, lower, 10_000) == 2
+
+    assert calls_started(schedule, higher, 10_010) == 11 - 2
+
+
 def test_the_largest_burst_can_be_booked(schedule_of):
     limit = RateLimit(1_000_000, per=dt.timedelta(days=366), burst=999_999)
 
