@@ -58,12 +58,15 @@ class KafkaDeadLetterQueue:
     Attributes:
         config: The settings of the group's consumers.
         oauth_callback: As for ``KafkaEventManager``.
+        java_topics: The topics in Java's format, whose redriven messages Java must skip. On other
+            topics the body stays unchanged, because a decoder of an earlier release may read it.
     """
 
     config: KafkaConfig = attrs.field(validator=of_type(KafkaConfig))
     oauth_callback: OAuthCallback | None = attrs.field(
         default=None, validator=attrs.validators.optional(is_callable()), kw_only=True, repr=False
     )
+    java_topics: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)
 
     def __attrs_post_init__(self) -> None:
         required_group(self.config.consumer_group, "kafka")
@@ -164,8 +167,9 @@ class KafkaDeadLetterQueue:
         headers = [(header_of(name), value.encode()) for name, value in attributes.items()]
         body = letter.payload
         if is_foreign(letter):
-            body = hidden_from_java(body)
-            headers += [(name, it or b"") for name, it in record.headers]
+            headers += [(name, value or b"") for name, value in record.headers]
+            if letter.topic in self.java_topics:
+                body = hidden_from_java(body)
         return OutgoingRecord(
             topic=letter.topic,
             key=record.key or letter.aggregate_id.encode(errors="replace"),

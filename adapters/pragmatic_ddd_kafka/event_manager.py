@@ -125,7 +125,12 @@ class KafkaEventManager(ConfiguredEventManager):
 
     def dead_letter_queue(self) -> KafkaDeadLetterQueue:
         """Return the group's dead letters, or raise ``ConfigurationError`` without a group."""
-        return KafkaDeadLetterQueue(self.config, oauth_callback=self.oauth_callback)
+        java_topics = frozenset(
+            topic for topic, format_ in self.formats.items() if format_.needs_rocketmq
+        )
+        return KafkaDeadLetterQueue(
+            self.config, oauth_callback=self.oauth_callback, java_topics=java_topics
+        )
 
     def diagnose(self, topics: Collection[str]) -> list[Finding]:
         """Check the cluster and these topics, without changing anything."""

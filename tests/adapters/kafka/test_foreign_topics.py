@@ -81,3 +81,18 @@ class TestKafka(ForeignTopicTests):
                 app.outbox.recorder(connection).record("bill", "a", event)
             with pytest.raises(EventPublishError, match="only on RocketMQ"):
                 app.event_manager.publish(event)
+
+    def test_a_redrive_keeps_the_body_for_a_decoder_of_an_earlier_release(self, application, topic):
+        def decode(message):
+            raise ValueError("not readable yet")
+
+        app = application(events=[Billed], formats={topic: decode}, durable=True)
+        app.subscriber("ledger", event_type=Billed)(print)
+        app.create_topics()
+        with app:
+            self.send(topic, [_java_copy("first", "mail", amount=1)])
+            wait_for(app.dead_letters.search, _PATIENCE_SECONDS, "the dead letter")
+
+        app.dead_letters.redrive([letter.id for letter in app.dead_letters.search()])
+
+        assert _java_class_names(topic) == ["Bill", "Bill"]
