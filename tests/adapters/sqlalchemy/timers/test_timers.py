@@ -156,6 +156,15 @@ def test_a_relay_skips_the_timers_of_another_until_that_one_crashes(app, databas
 
 
 @on_servers
+def test_a_relay_takes_the_timers_behind_the_batch_of_another(app, database, monkeypatch):
+    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.timers.firing._BATCH_SIZE", 1)
+    add(app, "a", "b")
+    make_due(database)
+    with app.engine.connect() as first, app.engine.connect() as second:
+        assert [len(fire(app, connection)) for connection in (first, second)] == [1, 1]
+
+
+@on_servers
 def test_cancelling_missing_timers_does_not_deadlock(app, database):
     barrier = threading.Barrier(2)
     add(app, number=11), add(app, number=12)
