@@ -73,7 +73,9 @@ def create_container(engine: sa.Engine, settings: IConfigurationSource) -> punq.
     container.register(IConfigurationSource, instance=settings)
     container.register(EventTypeRegistry, instance=EventTypeRegistry(OrderPaid))
     container.register(IEventSerializer, OrjsonEventSerializer, scope=singleton)
-    container.register(IOutboxStore, SqlAlchemyOutboxStore, scope=singleton, table=outbox_message)
+    container.register(SqlAlchemyOutboxStore, scope=singleton, table=outbox_message)
+    store = container.resolve(SqlAlchemyOutboxStore)
+    container.register(IOutboxStore, instance=store)
 
     if settings.get("rocketmq.name-server"):
         topics = ConfigurableTopicResolver(settings, broker_rule=checked_topic)
@@ -86,7 +88,7 @@ def create_container(engine: sa.Engine, settings: IConfigurationSource) -> punq.
 
     register_core_services(container)  # EventEncoding, OutboxRelay and EagerOutboxPublisher
     outbox = SqlAlchemyOutbox(
-        store=container.resolve(IOutboxStore),
+        store=store,
         encoding=container.resolve(EventEncoding),
         eager=container.resolve(EagerOutboxPublisher),
     )
