@@ -62,6 +62,7 @@ def test_write_of_another_subscriber_is_reported_once(database, app, caplog, has
 
     app.subscriber("imports")(with_own_session if has_own_session else with_given_session)
 
+    run(app)  # the first load would refuse a table that the subscriber has already written to
     run(app, "a1 b1", Echo)
 
     [warning] = warnings_in(caplog)
@@ -73,6 +74,7 @@ def test_each_writing_subscriber_is_reported(app, caplog):
     app.subscriber("imports")(add_note)
     app.subscriber("refunds")(add_note)
 
+    run(app)  # the first load needs an empty table
     run(app, "a1")
 
     imports, refunds = sorted(warnings_in(caplog))
