@@ -56,7 +56,7 @@ def _reachable_blocks(root, named_paths):
                 routes.append((route + _STEP + step, cls))
                 # Callers receive these objects and do not construct them.
                 lines = [line for line in members(cls) if not line.startswith(_CALL)]
-                paths = [path for path, each in exported.items() if each is cls]
+                paths = [path for path, value in exported.items() if value is cls]
                 yield _block([*paths, routes[-1][0]], lines + _attributes(cls))
     for path, value in exported.items():
         if id(value) not in seen:
