@@ -88,7 +88,7 @@ class _JavaEvents(TopicFormat):
         if problems:
             raise ConfigurationError(problems)
 
-    def broker_problem(self, broker: str, group: str | None) -> str | None:
+    def _broker_problem(self, broker: str, group: str | None) -> str | None:
         if problem := self._transport_problem(broker):
             return problem
         if group == (_DEFAULT_KAFKA_GROUP if broker == "kafka" else _DEFAULT_ROCKETMQ_GROUP):
@@ -96,7 +96,7 @@ class _JavaEvents(TopicFormat):
         return None
 
     def _transport_problem(self, broker: str) -> str | None:
-        return super().broker_problem(broker, None)
+        return super()._broker_problem(broker, None)
 
     def _problems(self, cls: type[DomainEvent], serializer: IEventSerializer) -> list[str]:
         if isinstance(serializer, IEventTypeCatalogue) and not serializer.knows(cls.event_type):

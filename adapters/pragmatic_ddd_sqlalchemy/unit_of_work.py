@@ -193,11 +193,8 @@ class SqlAlchemyUnitOfWork:
             self._free_on_exit = work.run_deferred()
         self._end()
 
-    def wait_until_replicated(self, aggregate: AggregateRoot) -> None:
-        """See ``IWaitsForReplicas``.
-
-        :meta private:
-        """
+    def _wait_until_replicated(self, aggregate: AggregateRoot) -> None:
+        """See ``IWaitsForReplicas``."""
         state = attributes.instance_state(aggregate)
         columns = state.mapper.primary_key
         as_write = {"mapper": state.mapper, "clause": sa.update(state.mapper)}

@@ -45,7 +45,6 @@ from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import (
     IGuardedStore,
     IListeningStore,
-    ILoneClaimStore,
     IModalStore,
     INotifyingStore,
     IOutboxOperations,
@@ -133,7 +132,6 @@ __all__ = [
     "ILifecycle",
     "IListQuery",
     "IListeningStore",
-    "ILoneClaimStore",
     "IModalStore",
     "INotifyingStore",
     "IOneQuery",

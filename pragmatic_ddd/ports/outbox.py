@@ -133,8 +133,7 @@ class IOutboxStore(IOutboxOperations, Protocol):
 
     The relay and the eager publisher pass a timeout and a byte limit in ``current_store_call``.
     They also use the members of ``ISingleConnectionStore``, ``INotifyingStore``,
-    ``IListeningStore``, ``IModalStore``, ``IGuardedStore`` and ``ILoneClaimStore`` if a store has
-    them.
+    ``IListeningStore``, ``IModalStore`` and ``IGuardedStore`` if a store has them.
 
     Implementations must be thread-safe and pass ``OutboxStoreContract``.
     """
@@ -345,10 +344,11 @@ class ILoneClaimStore(Protocol):
     """A store that can claim a single row faster if the caller already has its message.
 
     It is used only if the same class defines ``claim``, so that no override of that is bypassed.
+    This protocol is internal, unlike the others in this module.
     """
 
     @abstractmethod
-    def claim_lone(
+    def _claim_lone(
         self, stored: StoredMessage, *, lease: dt.timedelta
     ) -> list[ClaimedMessage] | None:
         """Like ``IOutboxStore.claim``, or return ``None`` if the caller must use that instead."""

@@ -248,10 +248,10 @@ class Runtime:
         if self._wiring.store.notify:
             return
         if scheduler is None or self._excluded or self._wiring.messaging.has_broker:
-            relay.poll_sooner_after_events()
+            relay._poll_sooner_after_events()  # noqa: SLF001
             return
         # Every subscriber runs here, so finding an event sooner does not help during a backlog.
-        relay.poll_sooner_after_events(unless=scheduler.has_backlog)
+        relay._poll_sooner_after_events(unless=scheduler.has_backlog)  # noqa: SLF001
         scheduler.on_backlog_end = relay.wake
 
     def _validate(self) -> None:

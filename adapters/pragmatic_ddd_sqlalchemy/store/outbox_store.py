@@ -276,13 +276,10 @@ class SqlAlchemyOutboxStore:
         self.check_may_send()
         return self._claimer.claim(ids, lease.total_seconds())
 
-    def claim_lone(
+    def _claim_lone(
         self, stored: StoredMessage, *, lease: dt.timedelta
     ) -> list[ClaimedMessage] | None:
-        """See ``ILoneClaimStore``. Only MySQL and MariaDB have such a claim.
-
-        :meta private:
-        """
+        """See ``ILoneClaimStore``. Only MySQL and MariaDB have such a claim."""
         check_within_horizon(lease, self.horizon, "lease")
         if self.mode is not OutboxMode.RELAY:
             return []

@@ -305,7 +305,7 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
                 raise ConfigurationError([f"formats[{topic!r}]: {problem}"])
 
     def _format_problem(self, format_: TopicFormat) -> str | None:
-        return format_.broker_problem(self.config_prefix, self._consumer_group)
+        return format_._broker_problem(self.config_prefix, self._consumer_group)  # noqa: SLF001
 
     def start(self) -> None:
         """Connect, and start consuming if there are subscribers; see ``ILifecycle``.

@@ -79,11 +79,8 @@ class TopicFormat(ABC):
     def check(self, serializer: IEventSerializer) -> None:  # noqa: B027  # optional
         """Raise ``ConfigurationError`` if the format does not fit the serializer's events."""
 
-    def broker_problem(self, broker: str, group: str | None) -> str | None:
-        """Return why the format cannot be used with a broker's settings prefix and a group.
-
-        :meta private:
-        """
+    def _broker_problem(self, broker: str, group: str | None) -> str | None:
+        """Return why the format cannot be used with a broker's settings prefix and a group."""
         del group
         if self.needs_rocketmq and not broker.startswith("rocketmq"):
             return f"{type(self).__name__} needs RocketMQ, got {broker}"

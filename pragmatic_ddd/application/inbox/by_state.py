@@ -33,7 +33,7 @@ class IWaitsForReplicas(Protocol):
     """A unit of work whose database can show a commit that its synchronous replicas lack."""
 
     @abstractmethod
-    def wait_until_replicated(self, aggregate: AggregateRoot) -> None:
+    def _wait_until_replicated(self, aggregate: AggregateRoot) -> None:
         """Return once a failover cannot lose the loaded state. This may end the unit of work."""
 
 
@@ -93,7 +93,7 @@ class StateSubscriber(Generic[EventT, AggregateT]):
                         self.id_of(event),
                     )
                 if offers(work, IWaitsForReplicas):
-                    work.wait_until_replicated(aggregate)
+                    work._wait_until_replicated(aggregate)  # noqa: SLF001
                 return
             reject_unfinished(self.apply(aggregate, event))
             work.add(aggregate)

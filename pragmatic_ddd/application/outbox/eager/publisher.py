@@ -418,7 +418,7 @@ class Coordinator:
     Attributes:
         queue: The queue shared by all of the publisher's threads.
         store: The outbox store.
-        uses_lone_claims: Whether ``ILoneClaimStore.claim_lone`` may replace the store's ``claim``.
+        uses_lone_claims: Whether ``ILoneClaimStore`` may replace the store's ``claim``.
         config: Provides the lease and the batch size for claims.
         health: Suspends claiming while the broker is unavailable.
         metrics: Counts results and errors.
@@ -529,7 +529,7 @@ class Coordinator:
         rows = [row for request in wanted for row in request.ids]
         first = wanted[0].first
         if self.uses_lone_claims and rows == [first.id] and offers(self.store, ILoneClaimStore):
-            claimed = self.store.claim_lone(first, lease=self.config.lease)
+            claimed = self.store._claim_lone(first, lease=self.config.lease)  # noqa: SLF001
             if claimed is not None:
                 return claimed
         return self.store.claim(rows, lease=self.config.lease)
@@ -569,6 +569,6 @@ class Coordinator:
 def _defines_both_claims(store: IOutboxStore) -> bool:
     """A subclass or a wrapper that overrides only ``claim`` expects to see every claim."""
     for cls in type(store).__mro__:
-        if "claim_lone" in vars(cls):
+        if "_claim_lone" in vars(cls):
             return getattr(store.claim, "__func__", None) is vars(cls).get("claim")
     return False

@@ -219,10 +219,10 @@ class OutboxRelay:
             return ComponentHealth.not_ready("stopping" if self._stopping else "starting")
         return ComponentHealth.not_live("not running")
 
-    def poll_sooner_after_events(self, *, unless: Callable[[], bool] = lambda: False) -> None:
+    def _poll_sooner_after_events(self, *, unless: Callable[[], bool] = lambda: False) -> None:
         """Poll more often than ``config.poll_interval`` for five seconds after each message.
 
-        Use this in a process without an eager publisher, whose rows the relay would otherwise take.
+        ``Application`` calls this if it has no eager publisher, whose rows the relay would take.
 
         Args:
             unless: Returns whether a new message would have to wait anyway. Call ``wake`` when that

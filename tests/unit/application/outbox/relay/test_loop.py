@@ -299,7 +299,7 @@ def test_on_request_it_polls_sooner_after_a_message_but_not_before(
     def new_relay() -> OutboxRelay:
         config = OutboxRelayConfig(poll_interval=POLL)
         relay = OutboxRelay(store=store, publisher=publisher, config=config, monotonic=lambda: 1.0)
-        relay.poll_sooner_after_events()
+        relay._poll_sooner_after_events()
         return relay
 
     assert pauses_of(new_relay(), rounds=2) == [POLL, POLL]
