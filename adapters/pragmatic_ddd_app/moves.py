@@ -14,7 +14,7 @@ from pragmatic_ddd_sqlalchemy.operations.moving.move import SubscriberMove
 from pragmatic_ddd_sqlalchemy.operations.moving.names import Rename
 
 # The optional tables whose primary key is (consumer_group, subscriber).
-_STATE_TABLES = ("durable_rate_limit", "durable_read_model")
+_STATE_TABLES = ("durable_rate_limit", "durable_burst", "durable_read_model")
 
 
 class ApplicationMoves:

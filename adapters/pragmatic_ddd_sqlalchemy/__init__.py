@@ -18,6 +18,8 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     refuse_unsafe,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import (
+    burst_ddl,
+    burst_table,
     durable_ddl,
     durable_tables,
     rate_limit_ddl,
@@ -79,6 +81,8 @@ __all__ = [
     "UtcInstantType",
     "ValueObjectType",
     "Versioned",
+    "burst_ddl",
+    "burst_table",
     "create_memory_engine",
     "create_sqlite_engine",
     "ddl",

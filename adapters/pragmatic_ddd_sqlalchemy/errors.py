@@ -361,3 +361,8 @@ def _routine(error: DBAPIError) -> object:
 def is_permission_error(error: BaseException) -> bool:
     """Return whether a missing privilege has caused a store's error."""
     return isinstance(error.__cause__, DBAPIError) and is_denied(error.__cause__)
+
+
+def is_missing_table_error(error: BaseException, table: sa.Table) -> bool:
+    """Return whether the absence of this table has caused a store's error."""
+    return isinstance(error.__cause__, DBAPIError) and _is_missing(table, error.__cause__)

@@ -11,6 +11,7 @@ from alembic import op
 
 import pragmatic_ddd_sqlalchemy.autogenerate  # noqa: F401  # or it would report false differences
 from pragmatic_ddd_sqlalchemy.durable.tables import (
+    burst_table,
     durable_tables,
     rate_limit_table,
     read_model_table,
@@ -35,6 +36,7 @@ _DEFINITIONS = (
     watermark_table,
     durable_tables,
     rate_limit_table,
+    burst_table,
     read_model_table,
     event_places_table,
     id_segment_table,

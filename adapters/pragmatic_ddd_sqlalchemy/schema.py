@@ -33,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     index_name,
 )
 from pragmatic_ddd_sqlalchemy.tables import (
+    BURST_DDL,
     DURABLE_DDL,
     RATE_LIMIT_DDL,
     READ_MODEL_DDL,
@@ -91,6 +92,7 @@ _MIGRATE = "migrate the table to the definition that `pragmatic-ddd schema` prin
 _CHANGE_SERVER = "change the URL or the server accordingly"
 _WHEN_DEFINED = {
     RATE_LIMIT_DDL: ", after declaring the subscribers that have a rate_limit",
+    BURST_DDL: ", after declaring the subscribers whose rate_limit has a burst",
     READ_MODEL_DDL: ", after declaring the read models",
 }
 

@@ -36,6 +36,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
 ARCHIVE_DDL = "outbox_archive_ddl"
 DURABLE_DDL = "durable_ddl"
 RATE_LIMIT_DDL = "rate_limit_ddl"
+BURST_DDL = "burst_ddl"
 READ_MODEL_DDL = "read_model_ddl"
 
 MAX_KEY_LENGTH = 200
@@ -374,7 +375,7 @@ def existing_table(
     chosen = metadata.schema if schema is None else schema
     table = metadata.tables.get(f"{chosen}.{name}" if isinstance(chosen, str) else name)
     if table is not None and table.info.get(DDL) != kind:
-        if kind in (DURABLE_DDL, RATE_LIMIT_DDL, READ_MODEL_DDL):
+        if kind in (DURABLE_DDL, RATE_LIMIT_DDL, BURST_DDL, READ_MODEL_DDL):
             function = "durable_tables" if kind == DURABLE_DDL else kind.replace("_ddl", "_table")
             raise ValueError(
                 f"metadata already has a table {table.fullname!r}, whose name durable subscribers "

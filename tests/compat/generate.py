@@ -15,7 +15,7 @@ from tests.compat import interfaces, public_api
 from tests.compat.application import ACCOUNTS, METADATA, Application
 from tests.compat.brokers import BROKERS, publish, wait_until
 from tests.compat.database import dump, restored
-from tests.compat.sample import RELEASED, RELEASES, SERIALIZER, wire_messages
+from tests.compat.sample import RELEASED, RELEASES, SERIALIZER, releases_since, wire_messages
 
 _DDL = ("ddl", "inbox_ddl", "watermark_ddl", "event_places_ddl", "id_segment_ddl")
 
@@ -50,7 +50,7 @@ def _public_api(release, tree):
 
 
 def _is_at_least(release, first):
-    return RELEASES.index(release) >= RELEASES.index(first)
+    return release in releases_since(first)
 
 
 def _lock_file():
@@ -94,6 +94,9 @@ def _tables(release, name):
         statements += adapter.rate_limit_ddl(dialect) + adapter.read_model_ddl(dialect)
         statements += create_statements(JOURNAL, dialect)
         writers["history_rows"] = _history_rows
+    if _is_at_least(release, "0.5.0"):
+        statements += adapter.burst_ddl(dialect)
+        writers["burst_rows"] = _burst_rows
     snapshot = {"ddl": [each.expandtabs(2).splitlines() for each in statements]}
     for key, write in writers.items():
         with restored(name, snapshot["ddl"], {}) as url:
@@ -150,6 +153,12 @@ def _workflow_rows(url):
 
 def _history_rows(url):
     from tests.compat.history import METADATA, write_rows
+
+    return dump(write_rows(url), METADATA.sorted_tables)
+
+
+def _burst_rows(url):
+    from tests.compat.burst import METADATA, write_rows
 
     return dump(write_rows(url), METADATA.sorted_tables)
 

@@ -80,5 +80,10 @@ def wire_messages():
     ]
 
 
+def releases_since(first):
+    """Return this release and the later ones. It need not have been released yet."""
+    return RELEASES[RELEASES.index(first) :] if first in RELEASES else ()
+
+
 def released(release, name):
     return json.loads((RELEASED / release / f"{name}.json").read_text(encoding="utf-8"))

@@ -1,17 +1,18 @@
-"""Read models, erased events and rate limits of 0.4.0 keep working, without a migration."""
+"""Read models, erased events and rate limits of a release keep working, without a migration."""
 
 import pytest
 import sqlalchemy as sa
 
 from tests.compat.database import restored
 from tests.compat.history import JOURNAL, journal_service, run
-from tests.compat.sample import billed, released
+from tests.compat.sample import billed, released, releases_since
 from tests.databases import EVERY_DATABASE
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE)
-def test_released_rebuild_continues_without_the_erased_event(database):
-    snapshot = released("0.4.0", database)
+@pytest.mark.parametrize("release", releases_since("0.4.0"))
+def test_released_rebuild_continues_without_the_erased_event(release, database):
+    snapshot = released(release, database)
     mailed = []
     with restored(database, snapshot["ddl"], snapshot["history_rows"]) as url:
         app = journal_service(url, mailed)

@@ -11,9 +11,7 @@ from types import SimpleNamespace
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.durable.bursts import Burst
 from pragmatic_ddd.application.durable.config import RetryLater
-from pragmatic_ddd.application.durable.rate_limiter import TurnRequest
 from pragmatic_ddd.application.events import SubscribersFailedError
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.inbox.namespaces import stored_name
@@ -28,7 +26,6 @@ from pragmatic_ddd_sqlalchemy import (
     create_sqlite_engine,
     durable_tables,
     inbox_table,
-    rate_limit_table,
     tables,
     watermark_table,
 )
@@ -39,10 +36,8 @@ from pragmatic_ddd_sqlalchemy.deliveries import (
     queues,
     superseding,
 )
-from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
 from pragmatic_ddd_sqlalchemy.dialects.watermark_sql import WatermarkSql
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving.names import SubscriberKey
 from pragmatic_ddd_sqlalchemy.operations.moving.records import MoveRecords
@@ -53,7 +48,6 @@ METADATA = sa.MetaData()
 INBOX = inbox_table(METADATA)
 WATERMARK = watermark_table(METADATA)
 DURABLE = durable_tables(METADATA)
-RATE_LIMIT = rate_limit_table(METADATA)
 
 
 @pytest.fixture
@@ -131,22 +125,6 @@ def test_the_record_of_a_moved_subscriber(engine):
     ]
     assert stored(engine, DURABLE.timers, "owner_key name aggregate_type aggregate_id fire_at") == [
         ("5de9eba7ffa294e58192a90713d795cb", "ship", "depot", "dispatch", None)
-    ]
-
-
-def test_the_schedules_of_a_burst(engine):
-    burst = Burst(size=5, interval=2.0, even_interval=1.0)
-    request = TurnRequest(turns=1, interval=2.0, earliest=0.0, latest=1.0, burst=burst)
-    transactions = DeliveryTransactions(engine, DURABLE, dt.timedelta(hours=1))
-    try:
-        SqlAlchemyTurnSchedule(transactions, RATE_LIMIT, "shop", "ship").book(request)
-    finally:
-        transactions.close()
-
-    assert stored(engine, RATE_LIMIT, "subscriber") == [
-        ("burst/e5d5b971139eefeb36d6edb9938fa246/limit/5/2.0/1.0",),
-        ("burst/e5d5b971139eefeb36d6edb9938fa246/steady",),
-        ("ship",),
     ]
 
 

@@ -9,6 +9,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IStoresMessages
 from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.application.durable.rate_limits import RateLimit
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.deliveries import Registration
@@ -17,7 +18,7 @@ from pragmatic_ddd_app.declarations.sagas import SagaDeclaration
 from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.tables import rate_limit_table
+from pragmatic_ddd_sqlalchemy.durable.tables import burst_table, rate_limit_table
 from pragmatic_ddd_sqlalchemy.rows import checked_text
 from pragmatic_ddd_sqlalchemy.sagas.handler import SagaHandler
 from pragmatic_ddd_sqlalchemy.timers.firing import TimerFiring
@@ -65,6 +66,15 @@ class DurableSetup:
     def define_rate_limit_table(self) -> sa.Table:
         """Return that table. The first call adds it to the application's metadata."""
         return rate_limit_table(self._wiring.metadata, self._wiring.store.table.schema)
+
+    def define_limit_tables(self, limit: RateLimit | None) -> list[sa.Table]:
+        """Return the tables that a rate limit needs, and add them to the application's metadata."""
+        if limit is None:
+            return []
+        table = self.define_rate_limit_table()
+        if limit.burst is None:
+            return [table]
+        return [table, burst_table(self._wiring.metadata, table.schema)]
 
     def check(self, new: Subscription, declared: Sequence[Subscription]) -> None:
         """Raise ``SubscriptionError`` if a subscriber cannot be durable."""

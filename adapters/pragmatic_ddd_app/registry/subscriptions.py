@@ -142,8 +142,8 @@ class Subscriptions:
 
     def define_tables(self, declared: Subscription | SagaDeclaration) -> None:
         """Add the tables that a subscriber's options need to the metadata."""
-        if self.durable is not None and declared.options.rate_limit is not None:
-            self.durable.define_rate_limit_table()
+        if self.durable is not None:
+            self.durable.define_limit_tables(declared.options.rate_limit)
         if isinstance(declared, Subscription) and declared.tables:
             define_read_model_table(self._wiring)
 
@@ -240,8 +240,9 @@ class Subscriptions:
         tables.append(durable.tables.timers)
         if any(one.saga for one in self.declared):
             tables.append(durable.tables.sagas)
-        if any(subscription.options.rate_limit for subscription in self.run_by(roles)):
-            tables.append(durable.define_rate_limit_table())
+        for subscription in self.run_by(roles):
+            needed = durable.define_limit_tables(subscription.options.rate_limit)
+            tables += [table for table in needed if table not in tables]
         if durable.group is None:
             return tables
         if any(subscription.tables for subscription in self.declared):

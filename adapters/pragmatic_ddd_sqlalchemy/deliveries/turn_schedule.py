@@ -1,27 +1,27 @@
-"""The rate limit table, which holds each subscriber's last booked turn.
+"""The rate limit table, which holds each subscriber's last booked turn, and the table of bursts.
 
-The row holds neither the limit nor the next turn, so a changed limit applies at once. A limit with
-a burst has two further rows, under names that are derived from the subscriber's. One holds the
-steady turn. The other has the limit in its name and a copy of the even turn, which differs once a
-process without a burst has booked; see ``LastTurns``. A lower limit leaves the row of a higher
-one in place, so that the higher limit still knows of its own last burst.
+The first holds neither the limit nor the next turn, so a changed limit applies at once. Every
+booking locks and advances its row, in any release. A limit with a burst also writes its schedules
+to the second table. They are void once their even turn differs from the last booked one, because a
+process without a burst has then booked.
 """
 
 import datetime as dt
-import math
 import time
-from collections.abc import Iterable, Mapping
 
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.bursts import Burst, LastTurns
 from pragmatic_ddd.application.durable.rate_limiter import Booking, ClockReading, TurnRequest
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
-from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key
+from pragmatic_ddd_sqlalchemy.durable.tables import burst_table
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.errors import is_missing_table_error, is_permission_error
 from pragmatic_ddd_sqlalchemy.rows import utc
 
+_NANOSECONDS = 1e9  # per second
 _HAS_KEY = "consumer_group = :group AND subscriber = :subscriber"
 _BOOK = """
 WITH booked AS (
@@ -52,11 +52,12 @@ _INSERT_OR_LOCK = {
     "sqlite": _INSERT + "ON CONFLICT DO NOTHING",
 }
 _READ = "SELECT last_turn_at, {now} FROM {table} WHERE {has_key} {for_update}"
-_READ_WITH_BURST = """SELECT subscriber, last_turn_at, {now} AS clock FROM {table}
-WHERE consumer_group = :group AND (subscriber = :subscriber OR subscriber LIKE :pattern)
-{for_update}"""
+_READ_BURST = """
+SELECT burst_size, steady_interval_ns, even_interval_ns,
+    steady_turn_at, even_turn_at, started_at, calls
+FROM {table} WHERE {has_key}
+"""
 _UPDATE = "UPDATE {table} SET last_turn_at = :last_turn_at WHERE {has_key}"
-_DELETE = "DELETE FROM {table} WHERE {has_key}"
 
 
 class SqlAlchemyTurnSchedule:
@@ -71,27 +72,32 @@ class SqlAlchemyTurnSchedule:
         self._insert_or_lock = TableSql(table, _INSERT_OR_LOCK)
         self._read = TableSql.portable(table, _READ, {"has_key": _HAS_KEY})
         self._update = TableSql.portable(table, _UPDATE, {"has_key": _HAS_KEY})
-        self._delete = TableSql.portable(table, _DELETE, {"has_key": _HAS_KEY})
-        # A stored format: see ADR 0040. A subscriber's name can be as long as the column.
-        self._prefix = f"burst/{hashed_key(subscriber)}/"
-        self._steady_name = f"{self._prefix}steady"
-        self._limit_prefix = f"{self._prefix}limit/"
-        self._read_with_burst = TableSql.portable(table, _READ_WITH_BURST)
-        self._replace = BatchSql(table).insert(
-            "consumer_group subscriber last_turn_at", or_replace="last_turn_at"
+        self._bursts = burst_table(sa.MetaData(), table.schema)
+        self._read_burst = TableSql.portable(self._bursts, _READ_BURST, {"has_key": _HAS_KEY})
+        columns = self._bursts.c.keys()
+        values = [name for name in columns if name not in self._bursts.primary_key.columns]
+        self._replace_burst = BatchSql(self._bursts).insert(
+            " ".join(columns), or_replace=" ".join(values)
         )
 
     def book(self, request: TurnRequest) -> Booking:
         """See ``ITurnSchedule.book``."""
-        burst = request.burst
-        if burst is None:
-            booking = self._book_without_burst(request)
-            if booking.is_granted or not booking.waits_for_burst(request):
-                return booking
-            # An earlier limit had a burst. If it was lower, converting its turns shortens the wait.
-            burst = Burst(1, request.interval, request.interval)
+        if request.burst is not None:
+            return self._book_with_burst(request, request.burst)
+        booking = self._book_without_burst(request)
+        if booking.is_granted or not booking.waits_for_burst(request):
+            return booking
+        # An earlier limit had a burst. If it was lower, converting its turns shortens the wait.
+        try:
+            return self._book_with_burst(request, Burst(1, request.interval, request.interval))
+        except OutboxStoreError as error:
+            if is_missing_table_error(error, self._bursts) or is_permission_error(error):
+                return booking  # this limit does not require that table, and the wait is logged
+            raise
+
+    def _book_with_burst(self, request: TurnRequest, burst: Burst) -> Booking:
         return self._transactions.write(
-            lambda connection: self._book_with_burst(connection, request, burst)
+            lambda connection: self._book_in_both_tables(connection, request, burst)
         )
 
     def _book_without_burst(self, request: TurnRequest) -> Booking:
@@ -125,86 +131,79 @@ class SqlAlchemyTurnSchedule:
         return Booking(first_turn, is_granted=False, clock=clock)
 
     def _book_in_transaction(self, connection: sa.Connection, request: TurnRequest) -> Booking:
-        # Lock first: MySQL's clock shows the start of a statement, however long that has waited.
-        self._insert_or_lock.on(connection).execute(connection, self._key)
-        statement = self._read.on(connection)
-        sent_at = time.monotonic()
-        previous, now = statement.execute(connection, self._key).one()
-        clock = ClockReading(utc(now).timestamp(), sent_at, time.monotonic())
-        first_turn = max(
-            utc(previous).timestamp() + request.interval, clock.database_time + request.earliest
-        )
+        previous, clock = self._lock_last_turn(connection)
+        first_turn = max(previous + request.interval, clock.database_time + request.earliest)
         is_granted = first_turn <= clock.database_time + request.latest
         if is_granted:
-            last_turn = first_turn + (request.turns - 1) * request.interval
-            stored = time_text(connection, dt.datetime.fromtimestamp(last_turn, dt.UTC))
-            self._update.on(connection).execute(connection, {**self._key, "last_turn_at": stored})
+            self._store_last_turn(connection, first_turn + (request.turns - 1) * request.interval)
         return Booking(first_turn, is_granted, clock)
 
-    def _book_with_burst(
+    def _book_in_both_tables(
         self, connection: sa.Connection, request: TurnRequest, burst: Burst
     ) -> Booking:
-        self._insert_or_lock.on(connection).execute(connection, self._key)
-        statement = self._read_with_burst.on(connection)
-        sent_at = time.monotonic()
-        rows = statement.execute(connection, {**self._key, "pattern": f"{self._prefix}%"}).all()
-        clock = ClockReading(utc(rows[0].clock).timestamp(), sent_at, time.monotonic())
-        times = {row.subscriber: utc(row.last_turn_at).timestamp() for row in rows}
-        stored = self._last_turns(times)
-        booked_until = clock.database_time + request.reach
-        own_last_turn = times.get(self._name_of(burst), -math.inf)
-        # Until then, converting a lower limit's turns would renew a burst that this one has used.
-        burst_earned_at = own_last_turn + burst.size * burst.interval
-        last = stored if booked_until < burst_earned_at else burst.converted(stored, booked_until)
+        # Limits are compared as they are stored. Not every server returns a float unchanged.
+        limit = {
+            "burst_size": burst.size,
+            "steady_interval_ns": round(burst.interval * _NANOSECONDS),
+            "even_interval_ns": round(burst.even_interval * _NANOSECONDS),
+        }
+        burst = _stored_limit(**limit)
+        even, clock = self._lock_last_turn(connection)
+        stored = self._read_schedules(connection, even)
+        last = burst.converted(stored, clock.database_time + request.reach)
         earliest = clock.database_time + request.earliest
         first_turn = burst.first_turn(last, earliest)
         is_granted = first_turn <= clock.database_time + request.latest
         if is_granted:
             last = burst.after_booking(last, earliest, request.turns)
         if last != stored:  # also after a rejection, so that a conversion is done only once
-            self._store(connection, last, burst, existing_names=times)
+            self._store_last_turn(connection, last.even)
+            self._store_schedules(connection, limit, last)
         return Booking(first_turn, is_granted, clock)
 
-    def _last_turns(self, times: Mapping[str, float]) -> LastTurns:
-        even = times[self._key["subscriber"]]
-        burst = None
-        for name, turn in times.items():
-            if name.startswith(self._limit_prefix) and turn == even:
-                burst = self._limit_named(name)
-        return LastTurns(even, times.get(self._steady_name, even), burst)
+    def _lock_last_turn(self, connection: sa.Connection) -> tuple[float, ClockReading]:
+        # Lock first: MySQL's clock shows the start of a statement, however long that has waited.
+        self._insert_or_lock.on(connection).execute(connection, self._key)
+        statement = self._read.on(connection)
+        sent_at = time.monotonic()
+        last_turn, now = statement.execute(connection, self._key).one()
+        clock = ClockReading(utc(now).timestamp(), sent_at, time.monotonic())
+        return utc(last_turn).timestamp(), clock
 
-    def _name_of(self, burst: Burst) -> str:
-        return f"{self._limit_prefix}{burst.size}/{burst.interval}/{burst.even_interval}"
+    def _store_last_turn(self, connection: sa.Connection, turn: float) -> None:
+        parameters = {**self._key, "last_turn_at": _turn_text(connection, turn)}
+        self._update.on(connection).execute(connection, parameters)
 
-    def _limit_named(self, name: str) -> Burst:
-        size, interval, even_interval = name.removeprefix(self._limit_prefix).split("/")
-        return Burst(int(size), float(interval), float(even_interval))
+    def _read_schedules(self, connection: sa.Connection, even: float) -> LastTurns:
+        row = self._read_burst.on(connection).execute(connection, self._key).one_or_none()
+        if row is None or utc(row.even_turn_at).timestamp() != even:
+            return LastTurns.starting_at(even)
+        return LastTurns(
+            even=even,
+            steady=utc(row.steady_turn_at).timestamp(),
+            burst=_stored_limit(row.burst_size, row.steady_interval_ns, row.even_interval_ns),
+            start=utc(row.started_at).timestamp(),
+            calls=row.calls,
+        )
 
-    def _store(
-        self,
-        connection: sa.Connection,
-        last: LastTurns,
-        burst: Burst,
-        existing_names: Iterable[str],
+    def _store_schedules(
+        self, connection: sa.Connection, limit: dict[str, int], last: LastTurns
     ) -> None:
-        times = {
-            self._key["subscriber"]: last.even,
-            self._name_of(burst): last.even,
-            self._steady_name: last.steady,
+        row = {
+            "consumer_group": self._key["group"],
+            "subscriber": self._key["subscriber"],
+            **limit,
+            "steady_turn_at": _turn_text(connection, last.steady),
+            "even_turn_at": _turn_text(connection, last.even),
+            "started_at": _turn_text(connection, last.start),
+            "calls": last.calls,
         }
-        for name in existing_names:
-            is_higher_limit = (
-                name.startswith(self._limit_prefix)
-                and self._limit_named(name).even_interval < burst.even_interval
-            )
-            if name not in times and not is_higher_limit:
-                self._delete.on(connection).execute(connection, {**self._key, "subscriber": name})
-        changes = [
-            {
-                "consumer_group": self._key["group"],
-                "subscriber": name,
-                "last_turn_at": time_text(connection, dt.datetime.fromtimestamp(turn, dt.UTC)),
-            }
-            for name, turn in times.items()
-        ]
-        self._replace.execute(connection, changes)
+        self._replace_burst.execute(connection, [row])
+
+
+def _stored_limit(burst_size: int, steady_interval_ns: int, even_interval_ns: int) -> Burst:
+    return Burst(burst_size, steady_interval_ns / _NANOSECONDS, even_interval_ns / _NANOSECONDS)
+
+
+def _turn_text(connection: sa.Connection, turn: float) -> str:
+    return time_text(connection, dt.datetime.fromtimestamp(turn, dt.UTC))

@@ -8,6 +8,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.tables import (
+    BURST_DDL,
     DURABLE_DDL,
     MAX_ERROR_LENGTH,
     MAX_KEY_LENGTH,
@@ -109,6 +110,32 @@ def rate_limit_table(metadata: sa.MetaData, schema: str | None = None) -> sa.Tab
 def rate_limit_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
     """Return the SQL statements that create the table of rate limits; see ``durable_ddl``."""
     chosen = rate_limit_table(sa.MetaData()) if table is None else table
+    return create_statements(chosen, dialect_name)
+
+
+def burst_table(metadata: sa.MetaData, schema: str | None = None) -> sa.Table:
+    """Define the table of bursts, as declaring a subscriber whose rate limit has one does."""
+    name = "durable_burst"
+    if (existing := existing_table(metadata, name, schema, BURST_DDL)) is not None:
+        return existing
+    return sa.Table(
+        name,
+        metadata,
+        *_keys("consumer_group", "subscriber"),
+        # The limit that wrote the row, and its schedules; see Burst and LastTurns.
+        *_required(sa.BigInteger(), "burst_size", "steady_interval_ns", "even_interval_ns"),
+        *_required(instant(), "steady_turn_at", "even_turn_at", "started_at"),
+        *_required(sa.BigInteger(), "calls"),  # since started_at
+        sa.PrimaryKeyConstraint("consumer_group", "subscriber"),
+        schema=schema,
+        info={DDL: BURST_DDL},
+        **innodb_options(),
+    )
+
+
+def burst_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
+    """Return the SQL statements that create the table of bursts; see ``durable_ddl``."""
+    chosen = burst_table(sa.MetaData()) if table is None else table
     return create_statements(chosen, dialect_name)
 
 

@@ -12,6 +12,7 @@ both kinds together:
 
 The same rules apply to a process with another burst or a lower limit. A process with a higher limit
 converts the schedules instead, because they count each recent call at the longer, earlier interval.
+They know nothing of the calls before their start, so it saves no turn from before then.
 """
 
 from typing import NamedTuple
@@ -24,11 +25,20 @@ class LastTurns(NamedTuple):
         even: The last even turn of any process.
         steady: The last turn on the schedule of ``burst``.
         burst: The limit that has set ``even``, or ``None`` if it had no burst.
+        start: The even turn at which the saved turns were last void.
+        calls: The number of calls that have been booked since then.
     """
 
     even: float
     steady: float
     burst: "Burst | None"
+    start: float
+    calls: int
+
+    @classmethod
+    def starting_at(cls, even: float, burst: "Burst | None" = None) -> "LastTurns":
+        """Return schedules on which no turn up to ``even`` is saved."""
+        return cls(even=even, steady=even, burst=burst, start=even, calls=0)
 
 
 class Burst(NamedTuple):
@@ -51,10 +61,12 @@ class Burst(NamedTuple):
 
     def after_booking(self, last: LastTurns, earliest: float, turns: int) -> LastTurns:
         """Return the last turns once this number of them has been booked."""
+        if last.burst != self:
+            last = LastTurns.starting_at(last.even, self)
         steady = self.first_turn(last, earliest) + (turns - 1) * self.interval
         first_even = max(last.even + self.even_interval, earliest)
         even = max(first_even + (turns - 1) * self.even_interval, steady)
-        return LastTurns(even, steady, self)
+        return LastTurns(even, steady, self, last.start, last.calls + turns)
 
     def converted(self, last: LastTurns, booked_until: float) -> LastTurns:
         """Return the last turns at this limit's intervals, if a lower limit has booked them.
@@ -67,9 +79,13 @@ class Burst(NamedTuple):
             return last
         even_calls = (last.even - booked_until) / lower.even_interval
         even = min(last.even, booked_until + even_calls * self.even_interval)
-        if self.interval > lower.interval:  # a lower steady rate may not have covered those calls
-            return LastTurns(even, even, self)
         used_calls = max(0.0, lower.size + (last.steady - booked_until) / lower.interval)
-        steady = booked_until - (self.size - used_calls) * self.interval
-        # A huge burst reaches back further than a database can store.
-        return LastTurns(even, min(even, max(0.0, steady)), self)
+        steady = max(
+            booked_until - (self.size - used_calls) * self.interval,
+            # Otherwise one call under a lower limit would renew a burst that was used before it.
+            last.start + last.calls * self.interval,
+        )
+        # A lower steady rate may not have covered those calls.
+        if self.interval > lower.interval or steady >= even:
+            return LastTurns.starting_at(even, self)
+        return LastTurns(even, steady, self, last.start, last.calls)

@@ -43,6 +43,7 @@ _DEFINITIONS = {
     library.event_places_table: library.event_places_ddl,
     library.id_segment_table: library.id_segment_ddl,
     library.rate_limit_table: library.rate_limit_ddl,
+    library.burst_table: library.burst_ddl,
     library.read_model_table: library.read_model_ddl,
 }
 

@@ -1,3 +1,16 @@
+CREATE TABLE durable_burst (
+    consumer_group VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    subscriber VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    burst_size BIGINT NOT NULL,
+    steady_interval_ns BIGINT NOT NULL,
+    even_interval_ns BIGINT NOT NULL,
+    steady_turn_at DATETIME(6) NOT NULL,
+    even_turn_at DATETIME(6) NOT NULL,
+    started_at DATETIME(6) NOT NULL,
+    calls BIGINT NOT NULL,
+    PRIMARY KEY (consumer_group, subscriber)
+)ENGINE=InnoDB CHARSET=utf8mb4 COLLATE utf8mb4_bin;
+
 CREATE TABLE durable_delivery (
     id BIGINT NOT NULL AUTO_INCREMENT,
     consumer_group VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,

@@ -1,3 +1,16 @@
+CREATE TABLE durable_burst (
+    consumer_group TEXT NOT NULL,
+    subscriber TEXT NOT NULL,
+    burst_size BIGINT NOT NULL,
+    steady_interval_ns BIGINT NOT NULL,
+    even_interval_ns BIGINT NOT NULL,
+    steady_turn_at DATETIME NOT NULL,
+    even_turn_at DATETIME NOT NULL,
+    started_at DATETIME NOT NULL,
+    calls BIGINT NOT NULL,
+    PRIMARY KEY (consumer_group, subscriber)
+);
+
 CREATE TABLE durable_delivery (
     id INTEGER NOT NULL PRIMARY KEY AUTOINCREMENT,
     consumer_group TEXT NOT NULL,

@@ -24,7 +24,7 @@ class Simulation:
     handler: float = 0.0
     now: float = 0.0
     clock_offset: float = 5000.0
-    last: LastTurns = attrs.Factory(lambda: LastTurns(0.0, 0.0, None))
+    last: LastTurns = attrs.Factory(lambda: LastTurns.starting_at(0.0))
     booked: int = 0
     generator: random.Random = attrs.Factory(lambda: random.Random(1))
 
@@ -46,7 +46,7 @@ class Simulation:
             booked = request.burst.after_booking(self.last, earliest, request.turns)
         else:
             first_turn = max(self.last.even + request.interval, earliest)
-            booked = LastTurns(first_turn + (request.turns - 1) * request.interval, 0.0, None)
+            booked = LastTurns.starting_at(first_turn + (request.turns - 1) * request.interval)
         is_granted = first_turn <= database_time + request.latest
         if is_granted:
             self.last = booked
@@ -162,6 +162,21 @@ def test_no_period_exceeds_a_limit_that_is_raised_again_and_again(period):
             simulation.now += period * generator.choice([0, 0, 0.2])
 
             assert len(starts) <= calls or shortest_span(starts, calls) >= period
+
+
+def test_no_period_exceeds_the_highest_of_several_limits_that_alternate():
+    generator = random.Random(4)
+    for _ in range(300):
+        simulation = Simulation()
+        starts = []
+        for _ in range(12):
+            calls = generator.choice([20, 20, generator.randint(3, 20)])
+            burst = generator.choice([None, 2, generator.randrange(1, calls)])
+            limiter = simulation.limiter(calls, 600, burst)
+            starts += simulation.run(limiter, generator.choice([1, 30, 300]))
+            simulation.now += generator.choice([0, 0, generator.uniform(0, 600)])
+
+        assert len(starts) <= 20 or shortest_span(starts, 20) >= 600
 
 
 def test_a_wait_for_the_burst_of_an_earlier_limit_is_logged_once(caplog):

@@ -43,7 +43,13 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
 from pragmatic_ddd_sqlalchemy.schema import schema_problems
 from pragmatic_ddd_sqlalchemy.store.cdc import RELEASE_ADVICE
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DURABLE_DDL, RATE_LIMIT_DDL, READ_MODEL_DDL
+from pragmatic_ddd_sqlalchemy.tables import (
+    ARCHIVE_DDL,
+    BURST_DDL,
+    DURABLE_DDL,
+    RATE_LIMIT_DDL,
+    READ_MODEL_DDL,
+)
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 T = TypeVar("T")
@@ -315,7 +321,7 @@ class DatabaseChecks:
             return ["SELECT", "INSERT"] if "relay" in self.roles else ["SELECT"]
         if kind in ("inbox_ddl", "watermark_ddl"):
             return _PRIVILEGES
-        is_used = is_writer or kind in (RATE_LIMIT_DDL, READ_MODEL_DDL)
+        is_used = is_writer or kind in (RATE_LIMIT_DDL, BURST_DDL, READ_MODEL_DDL)
         return ["SELECT", "INSERT", "UPDATE"] if is_used else []
 
     def _isolation(self) -> list[Problem]:

@@ -1,4 +1,4 @@
-"""The shared schedule of a rate limit, and which applications need its table."""
+"""The shared schedule of a rate limit, and which applications need its tables."""
 
 import datetime as dt
 import itertools
@@ -9,9 +9,15 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.bursts import Burst
 from pragmatic_ddd.application.durable.rate_limiter import RateLimiter, TurnRequest
-from pragmatic_ddd.errors import OutboxSchemaError
+from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd_app import RateLimit, Router
-from pragmatic_ddd_sqlalchemy import rate_limit_ddl, rate_limit_table, validate_schema
+from pragmatic_ddd_sqlalchemy import (
+    burst_ddl,
+    burst_table,
+    rate_limit_ddl,
+    rate_limit_table,
+    validate_schema,
+)
 from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from tests.adapters.app.shop import eventually
@@ -25,6 +31,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 
 TABLE = rate_limit_table(sa.MetaData())
+BURSTS = burst_table(sa.MetaData())
 HOURLY = TurnRequest(turns=1, interval=3600.0, earliest=0.0, latest=0.5)
 WITH_BURST = HOURLY._replace(interval=5000.0, burst=Burst(5, 5000.0, even_interval=3600.0))
 
@@ -33,9 +40,11 @@ WITH_BURST = HOURLY._replace(interval=5000.0, burst=Burst(5, 5000.0, even_interv
 def schedule_of(engine):
     with engine.begin() as connection:
         TABLE.drop(connection, checkfirst=True)
-        for statement in rate_limit_ddl(engine.dialect.name):
+        BURSTS.drop(connection, checkfirst=True)
+        for statement in rate_limit_ddl(engine.dialect.name) + burst_ddl(engine.dialect.name):
             connection.exec_driver_sql(statement)
     validate_schema(engine, TABLE)
+    validate_schema(engine, BURSTS)
     transactions = DeliveryTransactions(engine, TABLES, HOUR)
     yield lambda group, name: SqlAlchemyTurnSchedule(transactions, TABLE, group, name)
     transactions.close()
@@ -127,7 +136,8 @@ def test_a_raised_limit_has_its_burst_less_the_calls_already_made(
     assert not raised.reserve().is_granted
     assert not earlier.reserve().is_granted
     with engine.connect() as connection:
-        assert len(connection.execute(TABLE.select()).all()) == 3
+        assert connection.scalars(sa.select(TABLE.c.subscriber)).all() == ["mail"]
+        assert connection.scalars(sa.select(BURSTS.c.burst_size)).all() == [burst]
 
 
 @on_every_database
@@ -140,6 +150,23 @@ def test_a_raised_limit_without_a_burst_makes_up_for_the_calls_at_its_own_rate(s
 
     assert first.first_turn - first.clock.database_time == pytest.approx(5 * 100, abs=20)
     assert second.first_turn == pytest.approx(first.first_turn, abs=0.001)
+
+
+@on_every_database
+def test_a_limit_without_a_burst_waits_at_the_earlier_rate_once_that_table_is_dropped(
+    schedule_of, engine
+):
+    schedule = schedule_of("shop", "mail")
+    for _ in range(5):
+        assert schedule.book(WITH_BURST).is_granted
+    BURSTS.drop(engine)
+
+    rejected = schedule.book(HOURLY._replace(interval=100.0))
+
+    wait = rejected.first_turn - rejected.clock.database_time
+    assert wait == pytest.approx(4 * 3600 + 100, abs=60)
+    with pytest.raises(OutboxStoreError, match=BURSTS.name):
+        schedule.book(WITH_BURST)
 
 
 def calls_started(schedule, burst, seconds_from_now):
@@ -162,6 +189,23 @@ def test_a_process_with_the_earlier_limit_does_not_renew_the_burst_of_a_raised_o
     later_calls = calls_started(schedule, raised, 1300) + calls_started(schedule, raised, 1900)
 
     assert 0 < later_calls <= 20 - 12
+
+
+@pytest.mark.parametrize(
+    "first",
+    [Burst(10, 2000 / 11, 2000 / 20), Burst(1, 2000 / 20, 2000 / 20)],
+    ids=["another burst", "no burst"],
+)
+def test_a_raised_limit_counts_the_calls_from_before_the_lower_one(schedule_of, first):
+    schedule = schedule_of("shop", "mail")
+    lower = Burst(2, 2000 / 9, 2000 / 10)
+    raised = Burst(11, 2000 / 10, 2000 / 20)
+    calls = sum(calls_started(schedule, first, seconds) for seconds in range(0, 1000, 101))
+    calls += calls_started(schedule, lower, 1800)
+
+    calls += calls_started(schedule, raised, 1900)
+
+    assert 10 < calls <= 20
 
 
 def test_a_limit_that_is_restored_much_later_applies_at_once(schedule_of):
@@ -202,6 +246,27 @@ def test_only_a_consumer_with_a_rate_limit_needs_the_table(new_engine, tmp_path)
     with pytest.raises(OutboxSchemaError, match=r"durable_rate_limit does not .* after declaring"):
         app.start()
     assert any(TABLE.name in finding.problem for finding in app.diagnose())
+    app.start(roles="write")
+    app.shutdown()
+
+    metadata.create_all(app.engine)
+    with app:
+        assert app.is_running
+
+
+def test_only_a_consumer_with_a_burst_needs_the_table_of_bursts(new_engine, tmp_path):
+    metadata = sa.MetaData()
+    app = an_app(new_engine(f"sqlite:///{tmp_path}/new.db"), metadata=metadata)
+    app.subscriber("pdf", event_type=Step, rate_limit=RateLimit(9, HOUR))(lambda _: None)
+    metadata.create_all(app.engine)
+    assert BURSTS.name not in metadata.tables
+
+    app.subscriber("mail", event_type=Step, rate_limit=RateLimit(9, HOUR, burst=3))(lambda _: None)
+    assert app.tables.count(metadata.tables[TABLE.name]) == 1
+    assert metadata.tables[BURSTS.name] in app.tables
+    with pytest.raises(OutboxSchemaError, match=r"durable_burst does not .*burst_ddl.* a burst"):
+        app.start()
+    assert any(BURSTS.name in finding.problem for finding in app.diagnose())
     app.start(roles="write")
     app.shutdown()
 

@@ -1,5 +1,6 @@
 """``subscribers rename`` and ``subscribers move`` keep a stopped service's work and its order."""
 
+import contextlib
 import datetime as dt
 import sys
 import types
@@ -9,14 +10,17 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from pragmatic_ddd.application.durable.rate_limiter import RateLimiter
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus, Registration
 from pragmatic_ddd.ports.message_headers import PREVIOUS_PLACE
-from pragmatic_ddd_app import Retry
+from pragmatic_ddd_app import RateLimit, Retry
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_sqlalchemy import inbox_table, read_model_table, watermark_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key, rate_limit_table
+from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
+from pragmatic_ddd_sqlalchemy.durable.tables import burst_table, hashed_key, rate_limit_table
+from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving import deliveries, sagas
 from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelPhase, start_of
@@ -248,6 +252,28 @@ def test_the_rate_limit_moves(names, store_of, release, command, database):
     assert command(release("new", metadata=metadata), RENAME).code == 0
 
     assert rows(database, "SELECT subscriber FROM durable_rate_limit") == [("new",)]
+
+
+def test_a_renamed_subscriber_keeps_the_rest_of_its_burst(store_of, release, command, database):
+    store_of(GROUP, "old")
+    metadata = sa.MetaData()
+    rate_limits = rate_limit_table(metadata)
+    burst_table(metadata)
+    metadata.drop_all(database)
+    metadata.create_all(database)
+    limit = RateLimit(10, per=HOUR, burst=5)
+
+    def calls_granted(name, wanted):
+        with contextlib.closing(DeliveryTransactions(database, TABLES, HOUR)) as transactions:
+            schedule = SqlAlchemyTurnSchedule(transactions, rate_limits, GROUP, name)
+            limiter = RateLimiter(limit, schedule)
+            return sum(limiter.reserve().is_granted for _ in range(wanted))
+
+    assert calls_granted("old", wanted=2) == 2
+
+    assert command(release("new", metadata=metadata), RENAME).code == 0
+
+    assert calls_granted("new", wanted=5) == 3
 
 
 @slow_on_servers
