@@ -3,6 +3,7 @@
 import re
 import threading
 import time
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import attrs
@@ -29,7 +30,7 @@ class LoggedTracebacks:
         self, subscriber: str, error: Exception, traceback: str, event_id: str
     ) -> str | None:
         """Return the event that this traceback was logged for, or note that it is logged now."""
-        key = hash((subscriber, type(error), *_FRAME.findall(traceback)))
+        key = hash((subscriber, *_types_in(error), *_FRAME.findall(traceback)))
         now = time.monotonic()
         with self._lock:
             entry = self._entries.get(key)
@@ -39,3 +40,18 @@ class LoggedTracebacks:
                 self._entries.clear()
             self._entries[key] = _Entry(event_id, now)
             return None
+
+
+def _types_in(error: BaseException) -> Iterator[type[BaseException]]:
+    """Yield the types of all chained and grouped exceptions: one line can fail in several ways."""
+    seen: set[int] = set()
+    pending: list[BaseException | None] = [error]
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield type(current)
+        pending += [current.__cause__, current.__context__]
+        if isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
