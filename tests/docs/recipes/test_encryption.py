@@ -8,7 +8,7 @@ from cryptography.fernet import Fernet
 from sqlalchemy import orm
 
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_app import Application, DomainEvent, Router
+from pragmatic_ddd_app import Application, DomainEvent, Retry, Router, enqueue
 from pragmatic_ddd_orjson import EventTypeRegistry
 from tests.acceptance.faults.children import wait_for
 from tests.adapters.console.visitor import visitor_of
@@ -153,3 +153,29 @@ def test_a_damaged_payload_raises_the_error_of_the_port(service, payload):
 
     with pytest.raises(EventDeserializationError):
         serializer.deserialize(payload, event_type=Registered.event_type, event_version=1)
+
+
+def test_a_failed_statement_of_a_handler_stores_no_clear_text(import_guide):
+    shop = import_guide("encrypt-payloads")
+    app = Application(
+        shop.engine,
+        metadata=shop.metadata,
+        events=[shop.SendWelcome],
+        durable=True,
+        serializer=shop.serializer,
+    )
+
+    @app.subscriber("newsletter", event_type=shop.SendWelcome, retry=Retry(attempts=1))
+    def subscribe(job, session: orm.Session) -> None:
+        session.execute(sa.text("INSERT INTO missing VALUES (:email)"), {"email": job.email})
+
+    with app:
+        with app.session() as session, session.begin():
+            enqueue(session, shop.SendWelcome(email=_EMAIL))
+        wait_for(app.subscribers.with_dead_letters, _PATIENCE_SECONDS, "the dead letter")
+    with shop.engine.connect() as connection:
+        deliveries = str(connection.exec_driver_sql("SELECT * FROM durable_delivery").all())
+    shop.engine.dispose()
+
+    assert "no such table" in deliveries
+    assert _EMAIL not in deliveries

@@ -2,10 +2,12 @@
 
 import json
 
+import pytest
+
 from tests.script import run_script
 
 _SETUP = """
-    import json, os, sys
+    import json, os, sys, time
     import sentry_sdk
     from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
     from sentry_sdk.transport import Transport
@@ -31,7 +33,6 @@ _SETUP = """
     sys.path.insert(0, os.getcwd())
 """
 _FAIL_A_JOB = """
-    import time
     from pragmatic_ddd_app import enqueue
     from shop import SendReceipt, app
 
@@ -43,19 +44,50 @@ _FAIL_A_JOB = """
         while not app.subscribers.with_dead_letters():
             time.sleep(0.02)
 """
+_POSTPONE_AND_FAIL_IN_SQL = """
+    import datetime as dt
+    import sqlalchemy as sa
+    from sqlalchemy import orm
+    from pragmatic_ddd_app import Retry, RetryLater, enqueue
+    from shop import SendReceipt, app
+
+    calls = []
+
+    @app.subscriber("archive", retry=Retry(attempts=1))
+    def archive(job: SendReceipt, session: orm.Session) -> None:
+        calls.append(job)
+        if len(calls) == 1:
+            raise RetryLater(dt.timedelta())
+        session.execute(sa.text("INSERT INTO missing VALUES (:email)"), {"email": job.email})
+
+    with app:
+        with app.session() as session, session.begin():
+            enqueue(session, SendReceipt(email=os.environ["ADDRESS"] + "@example.com"))
+        while not app.subscribers.with_dead_letters():
+            time.sleep(0.02)
+"""
 
 
-def test_the_first_failure_and_the_dead_letter_are_reported_without_the_payload(save_guide):
+@pytest.fixture
+def reports_of(save_guide):
+    """Run a script with the application of the guide, and return what Sentry has received."""
     variables = {
         "FOLDER": str(save_guide("report-to-sentry").parent),
         "SHOP_SENTRY_DSN": "http://key@sentry.invalid/1",
         "ADDRESS": "private-address",
     }
 
-    done = run_script(_SETUP, _FAIL_A_JOB, timeout_seconds=100, variables=variables)
+    def run(script):
+        done = run_script(_SETUP, script, timeout_seconds=100, variables=variables)
+        assert done.returncode == 0, done.stderr
+        return [json.loads(line) for line in done.stdout.splitlines()]
 
-    assert done.returncode == 0, done.stderr
-    failure, dead_letter = map(json.loads, done.stdout.splitlines())
+    return run
+
+
+def test_the_first_failure_and_the_dead_letter_are_reported_without_the_payload(reports_of):
+    failure, dead_letter = reports_of(_FAIL_A_JOB)
+
     assert failure["exception"]["values"][-1]["value"] == "invalid address"
     assert failure["tags"] == {
         "service": "shop",
@@ -66,4 +98,11 @@ def test_the_first_failure_and_the_dead_letter_are_reported_without_the_payload(
     assert dead_letter["tags"] == {"service": "shop"}
     assert "failing-job" in str(dead_letter["logentry"])
     assert "receipts" in str(dead_letter["logentry"])
-    assert "private-address" not in done.stdout
+    assert "private-address" not in str([failure, dead_letter])
+
+
+def test_retry_later_and_the_parameters_of_a_failed_statement_are_not_reported(reports_of):
+    reports = reports_of(_POSTPONE_AND_FAIL_IN_SQL)
+
+    assert "private-address" not in str(reports)
+    assert {report["exception"]["values"][-1]["type"] for report in reports} == {"OperationalError"}
