@@ -4,7 +4,9 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd_app import Application
 from tests.acceptance.soak import effects, growth, shop
+from tests.acceptance.soak.__main__ import problems
 
 
 @pytest.mark.parametrize(
@@ -58,3 +60,23 @@ def test_only_lasting_growth_is_reported(quantity, value_at, is_growing):
     ]
 
     assert any(growth.growing(samples)) == is_growing
+
+
+def test_every_table_of_the_library_but_the_archive_is_watched():
+    metadata = sa.MetaData()
+    engine = sa.create_engine("sqlite://")
+    Application(engine, metadata=metadata, events=shop.EVENTS, durable=True, archive=True)
+
+    assert [name for name in metadata.tables if not growth.is_bounded(name)] == [growth.ARCHIVE]
+
+
+@pytest.mark.parametrize(("outcome", "is_problem"), [("500", True), ("ReadError", False)])
+def test_an_error_status_fails_the_run(outcome, is_problem):
+    report = dict.fromkeys(effects.FAULTS, 0) | {
+        "minutes": 1,
+        "events": 600,
+        "exit_codes": {},
+        "requests": {"200": 500, outcome: 1},
+    }
+
+    assert any(problems(report)) == is_problem

@@ -45,7 +45,7 @@ def main() -> int:
     _LOGS.mkdir(parents=True)
     with own_database("mariadb", _LOGS) as url:
         report = _soak(url, minutes)
-    report["problems"] = list(_problems(report))
+    report["problems"] = list(problems(report))
     _REPORT.write_text(json.dumps(report, indent=2) + "\n")
     _CHART.write_text(chart(report.pop("samples")))
     print(json.dumps(report, indent=2))
@@ -119,13 +119,18 @@ def _faults_after_draining(engine: sa.Engine) -> dict[str, int]:
         time.sleep(10)
 
 
-def _problems(report: dict[str, Any]) -> Iterator[str]:
+def problems(report: dict[str, Any]) -> Iterator[str]:
+    """Describe each reason for which a run fails."""
     for fault in effects.FAULTS:
         if report[fault]:
             yield f"{fault}: {report[fault]}"
     rate = report["events"] / report["minutes"] / 60
     if rate < _LOWEST_RATE:
         yield f"the traffic has caused only {rate:.1f} events a second"
+    for outcome, count in report["requests"].items():
+        # A restart may break a connection, but no request may receive an error.
+        if outcome.isdigit() and outcome != "200":
+            yield f"{count} requests have failed with status {outcome}"
     for command, exit_code in report["exit_codes"].items():
         if exit_code:
             yield f"`pragmatic-ddd {command}` has exited with {exit_code}"

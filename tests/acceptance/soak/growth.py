@@ -39,6 +39,11 @@ LIMITS = {
 SHORTEST_JUDGED_RUN = max(limit.steady_from for limit in LIMITS.values()) + 15
 
 
+def is_bounded(table: str) -> bool:
+    """Return whether a table belongs to the library, and must not keep growing."""
+    return table.startswith(("outbox", "inbox", "durable")) and table != ARCHIVE
+
+
 def sample(minute: float, process_ids: Mapping[str, int], engine: sa.Engine) -> Sample:
     values: dict[str, dict[str, float]] = {quantity: {} for quantity in LIMITS}
     for name, process_id in process_ids.items():
@@ -50,7 +55,7 @@ def sample(minute: float, process_ids: Mapping[str, int], engine: sa.Engine) -> 
     with engine.connect() as connection:
         values["Database connections"]["all processes"] = connection.scalar(_CONNECTIONS)
         for table in sa.inspect(connection).get_table_names():
-            if table.startswith(("outbox", "durable")) and table != ARCHIVE:
+            if is_bounded(table):
                 count = sa.select(sa.func.count()).select_from(sa.table(table))
                 values["Rows"][table] = connection.scalar(count)
     return Sample(minute=round(minute, 2), values=values)

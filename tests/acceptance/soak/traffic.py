@@ -1,7 +1,8 @@
 """Requests that cause ten events a second.
 
 Each second has five charges, two jobs and one order. An order causes three events: it is placed,
-it is paid or gets a reminder, and its saga ends.
+it is paid or gets a reminder, and its saga ends. The five charges go to one account in quick
+succession, so that a failed one has successors that could overtake it.
 """
 
 import contextlib
@@ -18,7 +19,8 @@ import httpx
 ACCOUNTS = [f"account-{number}" for number in range(30)]
 EVENTS_PER_SECOND = 10
 
-_SECOND = ("charge", "mail", "charge", "order", "charge", "mail", "charge", "charge")
+_SECOND = ("charges", "mail", "order", "mail")
+_CHARGES_PER_SECOND = 5
 _PAID_SHARE = 0.7
 _SECONDS_UNTIL_PAYMENT = 2
 
@@ -55,12 +57,16 @@ class Traffic:
         for number, kind in enumerate(itertools.cycle(_SECOND)):
             if self._is_stopped.wait(started + number / len(_SECOND) - time.monotonic()):
                 return
-            if kind == "charge":
-                pool.submit(self._post, f"/accounts/{next(accounts)}/charges")
+            if kind == "charges":
+                pool.submit(self._charge, f"/accounts/{next(accounts)}/charges")
             elif kind == "mail":
                 pool.submit(self._post, "/mails")
             else:
                 pool.submit(self._order, f"/orders/order-{number}")
+
+    def _charge(self, path: str) -> None:
+        for _ in range(_CHARGES_PER_SECOND):
+            self._post(path)
 
     def _order(self, path: str) -> None:
         if self._post(path) and random.random() < _PAID_SHARE:
