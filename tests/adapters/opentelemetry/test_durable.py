@@ -10,8 +10,10 @@ from opentelemetry import trace
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd.application.outbox.relay.loop import RelayPace
 from pragmatic_ddd_app import Retry, RetryLater
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, database
 from tests.adapters.opentelemetry.test_tracing import ids, parents, pay
 from tests.adapters.pytest_plugin import library
 
@@ -117,6 +119,28 @@ def test_a_timer_continues_the_trace_that_scheduled_it(engine, traces, monkeypat
     causes = [ids(one.get_span_context()) for one in (request, *spans[:2])]
     assert [ids(one.parent) for one in spans] == causes
     assert len(traces.spans("send")) == 2  # the timeout is not published
+
+
+@pytest.mark.service("postgresql")
+def test_an_event_that_is_marked_as_sent_with_its_deliveries_has_its_spans(
+    tmp_path, traces, monkeypatch
+):
+    # Only the statement that stores the deliveries can mark a row, and the relay does not poll.
+    monkeypatch.setattr(SqlAlchemyOutboxStore, "mark_sent", lambda *_: 0)
+    monkeypatch.setattr(RelayPace, "delay_after", lambda *_: dt.timedelta(hours=1))
+    with database("postgresql", tmp_path) as engine:
+        app = a_durable_app(engine)
+        app.subscriber("mail", event_type=Paid)(lambda _: None)
+        with app:
+            assert app.wait_until_idle()  # the store has read its subscriptions
+            with traces.request() as request:
+                pay(app, times=2)
+            processed = traces.wait_for("process", 2)
+            sent = traces.wait_for("send", 2)
+        statuses = column(engine, "SELECT status FROM outbox_message")
+
+    assert statuses == ["SENT"] * 2
+    assert parents(sent) == parents(processed) == [ids(request.get_span_context())] * 2
 
 
 def test_tracing_can_be_turned_off(engine, traces):

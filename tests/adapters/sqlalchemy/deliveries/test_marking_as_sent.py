@@ -18,7 +18,7 @@ from pragmatic_ddd.ports import PublishPath
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim
 from pragmatic_ddd_app import Job, enqueue
 from pragmatic_ddd_local import CountingMetrics
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table, outbox_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from tests.adapters.app.shop import eventually
@@ -333,6 +333,37 @@ def test_a_store_that_overrides_mark_sent_sees_every_event(engine, relay_sleeps)
         assert app.wait_until_idle(PATIENCE)
 
     assert len(marked) == 2
+
+
+@pytest.fixture
+def own_store(new_engine, database):
+    """A store with its own engine, table and archive."""
+    metadata = sa.MetaData()
+    table = outbox_table(metadata, "own_outbox")
+    archive = outbox_archive_table(metadata, "own_outbox_archive")
+    metadata.create_all(database)
+    yield SqlAlchemyOutboxStore(new_engine(), table, archive=archive)
+    metadata.drop_all(database)
+
+
+def test_rows_are_marked_on_the_engine_of_a_custom_store_and_can_be_archived(
+    engine, own_store, database, separate_marks, relay_sleeps
+):
+    """The application's engine may have a user who is not allowed to update the outbox."""
+    app = an_app(engine, store=own_store)
+    app.subscriber("ship", event_type=Step)(lambda event: None)
+
+    with statements_of(engine) as statements, app:
+        wait_for_start(app, relay_sleeps)
+        raise_events(app, 1, "first second")
+        assert app.wait_until_idle(PATIENCE)
+    own_store.purge(older_than=-HOUR)
+
+    archived = rows(database, "SELECT status, receipt FROM own_outbox_archive")
+    assert separate_marks == []
+    assert not any(map(is_marking, statements))
+    assert archived == [("SENT", STORED_RECEIPT)] * 2
+    assert states(database) == [("DONE", 0)] * 2
 
 
 def test_an_async_application_in_a_translated_schema_needs_no_separate_mark(
