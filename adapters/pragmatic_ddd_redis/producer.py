@@ -33,7 +33,7 @@ from pragmatic_ddd_redis.topology import stream_of
 
 _logger = logging.getLogger(__name__)
 
-_SCRIPT_RETRY_SECONDS = 600.0
+_SCRIPT_RETRY_SECONDS = 600.0  # how long events are sent one at a time after EVAL was rejected
 _PIPELINE_BYTES = 1024 * 1024  # the most that is written before replies are read
 _NO_TIME_LEFT = "redis.send-timeout expired before the event could be sent"
 

@@ -45,6 +45,7 @@ STEP_QUEUES = 1000
 _MICROSECOND = dt.timedelta(microseconds=1)
 _ROUND = STEP_QUEUES * _MICROSECOND  # within a round, a step's queues keep their order of arrival
 _BEFORE_LINE = dt.timedelta(days=100 * 365)
+# A claim waits until a new backlog is in the line, but no longer than this, so that calls continue.
 _MAX_CLAIM_DELAY = dt.timedelta(seconds=10)
 # A tenant that is forgotten starts at the front again, and so has two turns in some rounds.
 _MAX_REMEMBERED_TENANTS = 10_000

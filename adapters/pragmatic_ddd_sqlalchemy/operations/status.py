@@ -15,7 +15,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, UNSENT
 from pragmatic_ddd_sqlalchemy.rows import utc as utc  # noqa: PLC0414
 
 _RATE_WINDOW = dt.timedelta(minutes=1)
-_MAX_RATE_ROWS = 10_000
+_MAX_RATE_ROWS = 10_000  # at a high rate, the window shrinks to the latest rows
 
 _BLOCKED = """
 SELECT h.id, count(*) OVER () AS total, (

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import attrs
 
-_REPEAT_SECONDS = 600.0
+_REPEAT_SECONDS = 600.0  # after this time, the same traceback is logged again
 _MAX_TRACEBACKS = 1000
 # The frames of all chained and grouped exceptions. Their messages usually differ for each event.
 _FRAME = re.compile(r'(?m)^[ |]*File ".*", line \d+')
