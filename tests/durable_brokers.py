@@ -152,7 +152,11 @@ class DurableBrokerTests:
         at_end.subscriber("counter", event_type=Count)(handled.append)
         service.with_topics(app)
         warning = f"has no position on topic {service.name} yet"
-        assert (warning in str(at_end.diagnose())) == (self.over != "rabbitmq")
+        diagnosis = str(at_end.diagnose())
+        assert (warning in diagnosis) == (self.over != "rabbitmq")
+        for broker, settings in _START_AT_THE_END.items():
+            (key,) = settings
+            assert (key in diagnosis) == (broker == self.over)
 
         with app:
             with app.session() as session, session.begin():

@@ -28,10 +28,9 @@ _DECLARE = (
     "annotate the first parameter of a subscriber with {name}, and pass its router to "
     "Application(routers=[...]), also in a process that only enqueues"
 )
-_START_FIRST = (
-    "start a consumer before you enqueue jobs, and keep the default of kafka.auto-offset-reset or "
-    "redis.new-group-starts-at"
-)
+_START_FIRST = "start a consumer before you enqueue jobs"
+# The settings that make a new group start at the end. RocketMQ has none.
+_START_SETTINGS = {"kafka": "kafka.auto-offset-reset", "redis": "redis.new-group-starts-at"}
 
 
 class _ISubscriptions(Protocol):
@@ -113,12 +112,18 @@ class JobSubscribers:
                 f"group {self.group} has no position on topic {topic} yet, so it can miss the "
                 "jobs that are published before it has one"
             )
-            yield warning(problem, _START_FIRST)
+            yield warning(problem, self._start_advice())
 
     def log_warnings(self, *, asks_broker: bool) -> None:
         """Log the ``warnings``. Call it before the consumer starts and gets a position."""
         for problem in self.warnings(asks_broker=asks_broker):
             _logger.warning("%s", problem)
+
+    def _start_advice(self) -> str:
+        broker = getattr(self._messaging.inspected, "config_prefix", "")
+        if setting := _START_SETTINGS.get(broker):
+            return f"{_START_FIRST}, or keep the default of {setting}"
+        return _START_FIRST
 
     def _topics_without_position(self) -> Sequence[str]:
         manager = self._messaging.inspected
