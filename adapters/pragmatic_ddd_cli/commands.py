@@ -492,7 +492,7 @@ def resend(
     since: Annotated[str, typer.Option(metavar="TIME", help=f"Sent since: {options.TIME_FORMAT}.")],
     until: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help=f"Sent until. {options.WHOLE_DAY} Default: now."),
+        typer.Option(metavar="TIME", help=f"Sent until. {options.WHOLE_DAY} Default: no end."),
     ] = None,
     allow_repeats: Annotated[
         bool, typer.Option("--allow-repeats", help="Even if subscribers may handle events twice.")
