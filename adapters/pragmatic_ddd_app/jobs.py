@@ -57,12 +57,13 @@ def enqueue(
             f"job {job.event_type} needs a durable subscriber: pass Application(durable=True), and "
             "create its tables"
         )
-    if not isinstance(outbox.jobs, JobSubscribers) or job.event_type not in outbox.jobs.classes:
+    subscribers = outbox._jobs  # noqa: SLF001
+    if not isinstance(subscribers, JobSubscribers) or job.event_type not in subscribers.classes:
         raise SubscriptionError(
             f"{no_subscriber_error(type(job))}; if the subscriber is declared after the "
             "application, add the class to Application(events=[...])"
         )
-    outbox.jobs.check([job.event_type])
+    subscribers.check([job.event_type])
     recorder = outbox.recorder(sync_session)
     if after is not None or at is not None:
         recorder.schedule_event(

@@ -93,7 +93,7 @@ class DurableDeliveries:
         self.failures: list[FailedAttempt] = []
         self.explains_errors = True
         self._engine = wiring.engine
-        self._jobs = wiring.outbox.jobs
+        self._jobs = wiring.outbox._jobs  # noqa: SLF001
         self._setup = setup
         self._rows = rows
         self._group = f"pytest-{secrets.token_hex(8)}"

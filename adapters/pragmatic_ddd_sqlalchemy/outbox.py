@@ -85,7 +85,6 @@ class SqlAlchemyOutbox:
         strict: Raise ``UnitOfWorkError`` instead of logging a warning when a commit on this
             database would leave out an aggregate's events, as a session without an outbox does.
         timers: Stores scheduled events. ``Application(durable=True)`` sets it.
-        jobs: Checks and registers the subscribers of jobs. ``Application(durable=True)`` sets it.
 
     Raises:
         ConfigurationError: ``eager`` is set, but the store's engine is not thread-safe (in-memory
@@ -99,7 +98,8 @@ class SqlAlchemyOutbox:
     places: EventPlaces | None = attrs.field(default=None, validator=optional(of_type(EventPlaces)))
     strict: bool = attrs.field(default=False, validator=of_type(bool))
     timers: TimerRows | None = attrs.field(default=None, repr=False)
-    jobs: IJobSubscribers | None = attrs.field(default=None, init=False, repr=False)
+    # Checks and registers the subscribers of jobs. `Application(durable=True)` sets it.
+    _jobs: IJobSubscribers | None = attrs.field(default=None, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         if self.eager is not None:
@@ -131,7 +131,7 @@ class SqlAlchemyOutbox:
             eager=self.eager,
             places=self.places,
             timers=self.timers,
-            jobs=lambda: self.jobs,
+            jobs=lambda: self._jobs,
         )
         engine = attach_to(sessions, Attachment(self, self.store.table, writer))
         if engine is not None:  # its URL may differ from the store's, as behind a pooler

@@ -97,7 +97,7 @@ class Subscriptions:
         has_jobs = any(issubclass(event, Job) for event in self._messaging.events)
         if self.durable is not None and has_jobs:
             self.jobs = JobSubscribers(self, self.durable, self._messaging)
-        wiring.outbox.jobs = self.jobs
+        wiring.outbox._jobs = self.jobs  # noqa: SLF001
 
     @property
     def declared(self) -> Sequence[Subscription]:
