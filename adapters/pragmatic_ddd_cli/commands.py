@@ -237,7 +237,10 @@ def status(
         if durable:
             views.print_subscribers(durable)
         else:
-            advice = "consumers are not included: see `pragmatic-ddd dead-letters list`"
+            advice = (
+                "consumers are not included: if you use a broker, "
+                "see `pragmatic-ddd dead-letters list`"
+            )
             print_remark(with_target(advice, app))
         views.print_timer_status(backlog, summaries or ())
         views.print_mismatches(mismatches or (), app)

@@ -238,7 +238,7 @@ def check_sqlite_file(engine: sa.Engine) -> None:
     if not Path(name).is_file():
         raise CommandError(
             f"SQLite file {Path(name).absolute()} does not exist: check the path, or create it "
-            "with `pragmatic-ddd schema --create`"
+            "with your migrations or `pragmatic-ddd schema --create`"
         )
 
 

@@ -90,7 +90,7 @@ _CHANGED_PLAN = "RevalidateCachedQuery"
 # Key in ``Table.info``: the name of the function that returns the table's DDL.
 DDL = "pragmatic_ddd.ddl"
 
-_CREATE_OUTBOX = "check the URL, or run `pragmatic-ddd schema --create`"
+_CREATE_OUTBOX = "check the URL, or run your migrations, or `pragmatic-ddd schema --create`"
 # PostgreSQL's SQLSTATE, and MySQL's numbers for a database, table, column and global privilege.
 _DENIED = frozenset({"42501", 1044, 1142, 1143, 1227})
 

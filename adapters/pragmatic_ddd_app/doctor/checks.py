@@ -55,6 +55,7 @@ from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.retention import InboxConfig
 from pragmatic_ddd_app.wiring.unknown_settings import KeyRecorder, unknown_settings
 from pragmatic_ddd_local import LocalEventManagerConfig
+from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations.doctor import delivery_checks, row_checks, timer_checks
@@ -372,8 +373,14 @@ class ApplicationChecks:
             raise skipped
 
     def _decoding(self) -> Iterator[Problem]:
-        decode, durable = self.wiring.outbox.encoding.decode, self.subscriptions.durable
-        check = DecodingCheck(self.database, decode, durable, self.comparison, self.on_progress)
+        check = DecodingCheck(
+            self.database,
+            self.wiring.outbox.encoding.decode,
+            self.subscriptions.durable,
+            self.comparison,
+            self.on_progress,
+            has_custom_serializer=type(self.messaging.serializer) is not OrjsonEventSerializer,
+        )
         return check.problems()
 
 

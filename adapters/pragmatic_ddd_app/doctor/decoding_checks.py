@@ -33,6 +33,7 @@ _DELIVERIES_PER_PAGE = 25  # few, because payloads may be large
 _INDEX = re.compile(r"\[[^]]*\]")
 _REGISTER = "add its class to Application(events=[...]), keep its old name as an alias"
 _UPCAST = "give a new field a default, or increase the event's version and add an upcaster"
+_CHECK_SERIALIZER = "check your serializer's configuration, such as its keys"
 
 
 @attrs.define
@@ -44,6 +45,7 @@ class DecodingCheck:
     durable: DurableSetup | None
     comparison: StoredWorkComparison
     on_progress: Callable[[int, int], object] | None
+    has_custom_serializer: bool
     _done: int = 0
     _total: int = 0
 
@@ -66,7 +68,8 @@ class DecodingCheck:
                     message_id, *_, name, version, _, _ = values
                     key = (name, version, *_cause_of(error))
                     counts[key] += 1
-                    examples.setdefault(key, (f"{message_id}: {error}", _outbox_fix(error)))
+                    fix = _outbox_fix(error, self._payload_fix)
+                    examples.setdefault(key, (f"{message_id}: {error}", fix))
             self._advance(len(page))
         for key, count in counts.most_common():
             example, fix = examples[key]
@@ -78,6 +81,13 @@ class DecodingCheck:
             yield from self._timer_problems(durable)
         for sample in samples:
             yield from self._delivery_problems(sample)
+
+    @property
+    def _payload_fix(self) -> str:
+        """The advice for a known event whose payload cannot be decoded."""
+        if self.has_custom_serializer:  # the payload may be valid, but encrypted with another key
+            return f"{_CHECK_SERIALIZER}; if the event's fields have changed, {_UPCAST}"
+        return _UPCAST
 
     def _delivery_samples(self) -> list[DeliverySample]:
         if self.durable is None:
@@ -106,7 +116,7 @@ class DecodingCheck:
                 except Exception as error:  # noqa: BLE001  # reported; a serializer is user code
                     key = _cause_of(error)
                     counts[key] += 1
-                    fix = _delivery_fix(sample, row["message_id"], error)
+                    fix = _delivery_fix(sample, row["message_id"], error, self._payload_fix)
                     examples.setdefault(key, (f"{row['message_id']}: {error}", fix))
             self._advance(len(page))
         # A dead letter may be invalid for every release, and must not prevent all deploys.
@@ -135,7 +145,8 @@ class DecodingCheck:
                     problem = self._undeclared(durable, row)
                     key: _Key = (problem,)
                 except Exception as error:  # noqa: BLE001  # reported; a serializer is user code
-                    fix = _REGISTER if isinstance(error, UnknownEventTypeError) else _UPCAST
+                    is_unknown = isinstance(error, UnknownEventTypeError)
+                    fix = _REGISTER if is_unknown else self._payload_fix
                     problem = Problem(str(error), fix)
                     key = _cause_of(error)
                 if problem is not None:
@@ -182,8 +193,10 @@ def _cause_of(error: Exception) -> _Key:
     return type(error), _INDEX.sub("[]", str(getattr(error, "field", "")))
 
 
-def _delivery_fix(sample: DeliverySample, message_id: str, error: Exception) -> str:
-    fix = _UPCAST
+def _delivery_fix(
+    sample: DeliverySample, message_id: str, error: Exception, payload_fix: str
+) -> str:
+    fix = payload_fix
     if isinstance(error, UnknownEventTypeError):
         fix = "let a release that knows this version handle them"
     subscriber = sample.subscriber
@@ -193,10 +206,10 @@ def _delivery_fix(sample: DeliverySample, message_id: str, error: Exception) -> 
     )
 
 
-def _outbox_fix(error: Exception) -> str:
+def _outbox_fix(error: Exception, payload_fix: str) -> str:
     if isinstance(error, UnknownEventTypeError):
         return f"{_REGISTER}, or let the running release send these events first"
     return (
-        f"{_UPCAST}; if the row itself is wrong, inspect it with `pragmatic-ddd show`, and repair "
-        "or skip it"
+        f"{payload_fix}; if the row itself is wrong, inspect it with `pragmatic-ddd show`, and "
+        "repair or skip it"
     )

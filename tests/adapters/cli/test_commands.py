@@ -348,7 +348,7 @@ def test_the_printed_schema_creates_valid_tables(cli):
         (
             "status --table other",
             1,
-            "other does not exist: check the URL, or run `pragmatic-ddd schema --create`",
+            "other does not exist: check the URL, or run your migrations",
         ),
         ("status --app a:b --database sqlite:///shop.db", 2, "either --app"),
         ("status --app shop", 2, "expected MODULE:NAME"),
@@ -410,6 +410,10 @@ def test_a_failing_factory_gives_one_line(cli, module):
     cli("status --app", f"{module}:lazy").assert_error(2, "KeyError: 'DATABASE_URL'")
     cli("status --app", f"{module}.py:app").assert_error(2, "shop.app:app for shop/app.py")
     cli("dead-letters list --app", f"{module}:app").assert_error(2, "list --status failed")
+
+
+def test_status_suggests_the_dead_letters_command_only_for_a_broker(cli, store):
+    assert "if you use a broker, see `pragmatic-ddd dead-letters list" in cli("status").err
 
 
 def test_errors_name_what_to_change(cli, monkeypatch, store, module):

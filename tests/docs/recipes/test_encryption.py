@@ -124,6 +124,21 @@ def test_doctor_reports_a_missing_key(service):
     assert "no key decrypts it" not in findings([_NEW_KEY, _OLD_KEY])
 
 
+def test_doctor_advises_checking_the_keys_before_changing_or_dropping_events(service):
+    service.register([_OLD_KEY], "customer-1")
+    with service.create([_NEW_KEY]) as app:
+        wait_for(app.subscribers.with_dead_letters, _PATIENCE_SECONDS, "the dead letter")
+    service.register([_OLD_KEY], "customer-2")
+    service.register([_OLD_KEY], "customer-3", after=dt.timedelta(days=1))
+
+    findings = service.create([_NEW_KEY]).diagnose()
+
+    fixes = [finding.fix for finding in findings if finding.problem.startswith("cannot ")]
+    assert len(fixes) == 3  # the unsent event, the timer and the dead letter
+    for fix in fixes:
+        assert fix.startswith("check your serializer's configuration, such as its keys;")
+
+
 def test_nothing_is_lost_while_a_key_is_missing(service):
     service.register([_OLD_KEY], "customer-1")
     service.register([_OLD_KEY], "customer-2", after=dt.timedelta())
