@@ -154,9 +154,9 @@ class DurableBrokerTests:
         warning = f"has no position on topic {service.name} yet"
         diagnosis = str(at_end.diagnose())
         assert (warning in diagnosis) == (self.over != "rabbitmq")
-        for broker, settings in _START_AT_THE_END.items():
+        for broker_name, settings in _START_AT_THE_END.items():
             (key,) = settings
-            assert (key in diagnosis) == (broker == self.over)
+            assert (key in diagnosis) == (broker_name == self.over)
 
         with app:
             with app.session() as session, session.begin():
