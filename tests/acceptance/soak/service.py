@@ -13,7 +13,14 @@ from tests.acceptance.soak import shop
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
 
-engine = sa.create_engine(os.environ["SOAK_DATABASE"], pool_size=5, max_overflow=15)
+engine = sa.create_engine(
+    os.environ["SOAK_DATABASE"],
+    pool_size=5,
+    max_overflow=15,
+    # The server has no TLS, but PyMySQL would load 0.8 MB of CA certificates for each connection.
+    # glibc keeps that memory for each thread that has connected, which would hide a real leak.
+    connect_args={"ssl_disabled": True},
+)
 app = Application(
     engine,
     metadata=shop.Base.metadata,
