@@ -6,7 +6,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd_app import Application
 from tests.acceptance.soak import effects, growth, shop
-from tests.acceptance.soak.__main__ import problems
+from tests.acceptance.soak.verdict import problems
 
 
 @pytest.mark.parametrize(

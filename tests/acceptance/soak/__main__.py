@@ -7,7 +7,6 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,8 @@ from sqlalchemy import orm
 from tests.acceptance.soak import effects, growth, shop
 from tests.acceptance.soak.chart import chart
 from tests.acceptance.soak.deployment import Process, deployed, run_command
-from tests.acceptance.soak.traffic import ACCOUNTS, EVENTS_PER_SECOND, Traffic
+from tests.acceptance.soak.traffic import ACCOUNTS, Traffic
+from tests.acceptance.soak.verdict import problems
 from tests.databases import own_database
 
 _REPORT = Path("build/soak.json")
@@ -26,7 +26,6 @@ _LOGS = Path("build/soak")
 _SAMPLE_SECONDS = 30
 _RESTARTS = 16
 _DRAIN_SECONDS = 300
-_LOWEST_RATE = 0.98 * EVENTS_PER_SECOND
 _EVENTS = sa.text(
     f"SELECT (SELECT count(*) FROM outbox_message) + (SELECT count(*) FROM {growth.ARCHIVE})"
 )
@@ -117,25 +116,6 @@ def _faults_after_draining(engine: sa.Engine) -> dict[str, int]:
         if not faults["lost"] or time.monotonic() > deadline:
             return faults
         time.sleep(10)
-
-
-def problems(report: dict[str, Any]) -> Iterator[str]:
-    """Describe each reason for which a run fails."""
-    for fault in effects.FAULTS:
-        if report[fault]:
-            yield f"{fault}: {report[fault]}"
-    rate = report["events"] / report["minutes"] / 60
-    if rate < _LOWEST_RATE:
-        yield f"the traffic has caused only {rate:.1f} events a second"
-    for outcome, count in report["requests"].items():
-        # A restart may break a connection, but no request may receive an error.
-        if outcome.isdigit() and outcome != "200":
-            yield f"{count} requests have failed with status {outcome}"
-    for command, exit_code in report["exit_codes"].items():
-        if exit_code:
-            yield f"`pragmatic-ddd {command}` has exited with {exit_code}"
-    if report["minutes"] >= growth.SHORTEST_JUDGED_RUN:
-        yield from growth.growing(report["samples"])
 
 
 if __name__ == "__main__":
