@@ -92,19 +92,8 @@ def durable_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
 
 def rate_limit_table(metadata: sa.MetaData, schema: str | None = None) -> sa.Table:
     """Define the table of rate limits, as declaring a subscriber with ``rate_limit`` does."""
-    name = "durable_rate_limit"
-    if (existing := existing_table(metadata, name, schema, RATE_LIMIT_DDL)) is not None:
-        return existing
-    return sa.Table(
-        name,
-        metadata,
-        *_keys("consumer_group", "subscriber"),
-        *_required(instant(), "last_turn_at"),
-        sa.PrimaryKeyConstraint("consumer_group", "subscriber"),
-        schema=schema,
-        info={DDL: RATE_LIMIT_DDL},
-        **innodb_options(),
-    )
+    columns = _required(instant(), "last_turn_at")
+    return _subscriber_table(metadata, "durable_rate_limit", schema, RATE_LIMIT_DDL, columns)
 
 
 def rate_limit_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
@@ -115,22 +104,13 @@ def rate_limit_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str
 
 def burst_table(metadata: sa.MetaData, schema: str | None = None) -> sa.Table:
     """Define the table of bursts, as declaring a subscriber whose rate limit has one does."""
-    name = "durable_burst"
-    if (existing := existing_table(metadata, name, schema, BURST_DDL)) is not None:
-        return existing
-    return sa.Table(
-        name,
-        metadata,
-        *_keys("consumer_group", "subscriber"),
+    columns = [
         # The limit that wrote the row, and its schedules; see Burst and LastTurns.
         *_required(sa.BigInteger(), "burst_size", "steady_interval_ns", "even_interval_ns"),
         *_required(instant(), "steady_turn_at", "even_turn_at", "started_at"),
         *_required(sa.BigInteger(), "calls"),  # since started_at
-        sa.PrimaryKeyConstraint("consumer_group", "subscriber"),
-        schema=schema,
-        info={DDL: BURST_DDL},
-        **innodb_options(),
-    )
+    ]
+    return _subscriber_table(metadata, "durable_burst", schema, BURST_DDL, columns)
 
 
 def burst_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
@@ -141,13 +121,7 @@ def burst_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
 
 def read_model_table(metadata: sa.MetaData, schema: str | None = None) -> sa.Table:
     """Define the table that tracks the loading of read models, as ``read_model`` does."""
-    name = "durable_read_model"
-    if (existing := existing_table(metadata, name, schema, READ_MODEL_DDL)) is not None:
-        return existing
-    return sa.Table(
-        name,
-        metadata,
-        *_keys("consumer_group", "subscriber"),
+    columns = [
         *_required(exact_text(16), "phase"),
         *_required(sa.Integer(), "is_rebuild", "is_partial"),  # what an operator has requested
         *_required(sa.BigInteger(), "events", "done"),
@@ -159,11 +133,8 @@ def read_model_table(metadata: sa.MetaData, schema: str | None = None) -> sa.Tab
         sa.Column("last_error", exact_text(MAX_ERROR_LENGTH)),
         # due_at is the end of the loader's lease, or the time of the next attempt.
         *_required(instant(), "due_at", "phase_at", "progress_at"),
-        sa.PrimaryKeyConstraint("consumer_group", "subscriber"),
-        schema=schema,
-        info={DDL: READ_MODEL_DDL},
-        **innodb_options(),
-    )
+    ]
+    return _subscriber_table(metadata, "durable_read_model", schema, READ_MODEL_DDL, columns)
 
 
 def read_model_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
@@ -258,6 +229,24 @@ def _saga_items() -> list[sa.schema.SchemaItem]:
         *_required(instant(), "created_at", "updated_at", "status_at"),
         _index("durable_saga_status", "outbox", "saga_type", "status", "status_at"),
     ]
+
+
+def _subscriber_table(
+    metadata: sa.MetaData, name: str, schema: str | None, ddl: str, columns: list[sa.Column[Any]]
+) -> sa.Table:
+    """Define an optional table with one row for each subscriber, unless it is already defined."""
+    if (existing := existing_table(metadata, name, schema, ddl)) is not None:
+        return existing
+    return sa.Table(
+        name,
+        metadata,
+        *_keys("consumer_group", "subscriber"),
+        *columns,
+        sa.PrimaryKeyConstraint("consumer_group", "subscriber"),
+        schema=schema,
+        info={DDL: ddl},
+        **innodb_options(),
+    )
 
 
 def _keys(*names: str) -> list[sa.Column[Any]]:
