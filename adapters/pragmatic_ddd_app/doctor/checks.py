@@ -279,6 +279,7 @@ class ApplicationChecks:
             yield from read(self.comparison.sagas)
         durable = self.subscriptions.durable
         if durable is not None and durable.group:
+            self._skip_without(durable.tables.of_subscribers)
             reported = {mismatch.subscription for mismatch in mismatches if mismatch.subscription}
             find = functools.partial(delivery_checks.delivery_problems, reported=reported)
             yield from read(find, durable.tables, durable.group)
@@ -287,9 +288,16 @@ class ApplicationChecks:
         read = self.database.read_if_permitted
         yield from read(self.comparison.timers)
         if (durable := self.subscriptions.durable) is not None:
-            yield from read(timer_checks.overdue_timers, durable.timers)
             for recurring in durable.recurring.values():
                 yield from recurring.warnings()
+            self._skip_without([durable.tables.timers])
+            yield from read(timer_checks.overdue_timers, durable.timers)
+
+    def _skip_without(self, tables: Sequence[sa.Table]) -> None:
+        """Skip a check whose queries would find no problem only because a table is missing."""
+        (are_present,) = self.database.read(lambda connection: [has_tables(tables, connection)])
+        if not are_present:
+            raise CheckSkippedError("cannot read the durable tables: see schema and grants")
 
     def _consumer_lag(self) -> list[Problem]:
         manager, group = self.manager, self.messaging.group

@@ -220,6 +220,18 @@ def test_missing_tables_and_indexes_are_found(new_app, shared):
     assert run(app, "schema").findings == (outbox, segments)
 
 
+def test_deliveries_and_timers_are_not_reported_as_ok_without_their_tables(tmp_path):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    app = an_app(engine, metadata=sa.MetaData(), durable=True)
+    app.store.table.create(engine)
+
+    assert run(app, "schema").status == "error"
+    for check in ("deliveries", "timers"):
+        result = run(app, check)
+        assert result.status == "skipped"
+        assert result.skip_reason == "cannot read the durable tables: see schema and grants"
+
+
 def test_a_missing_sqlite_file_is_not_created(tmp_path):
     (finding,) = an_app(sa.create_engine(f"sqlite:///{tmp_path}/shop.db")).diagnose()
 
