@@ -64,8 +64,8 @@ def _is_aggregate_id(event: object, attribute: "attrs.Attribute[str]", value: ob
     if not isinstance(value, str):
         name = type(event).__name__
         advice = (
-            "if the database generates the id, flush the session first or use "
-            f"self.collect_event_later(lambda: {name}(aggregate_id=self.id, ...))"
+            "if the database generates the id, flush the session first; an AggregateRoot can "
+            f"instead call self.collect_event_later(lambda: {name}(aggregate_id=self.id, ...))"
             if value is None
             else "pass str(id) for any other type"
         )
