@@ -5,7 +5,9 @@ from collections.abc import Sequence
 
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations.moving.names import Rename, SubscriberKey, belongs_to
+from pragmatic_ddd_sqlalchemy.tables import BURST_DDL, RATE_LIMIT_DDL
 
 
 def move_subscriptions(
@@ -41,13 +43,33 @@ def move_state(
     *,
     is_registered: bool,
 ) -> None:
-    """Move a subscriber's row in each table, unless a registered target has its own."""
+    """Move a subscriber's row in each table, unless a registered target has its own.
+
+    Of two rate limits, the one that is booked further ahead stays, with its burst. The other would
+    allow calls that have already been made.
+    """
+    is_booked_further = any(
+        _is_booked_further(connection, table, source, target)
+        for table in tables
+        if table.info[DDL] == RATE_LIMIT_DDL
+    )
     for table in tables:
         is_source = belongs_to(table, [source])
         is_target = belongs_to(table, [target])
-        if not is_registered:  # a removed subscriber may have left its row
+        is_outdated = is_booked_further and table.info[DDL] in (RATE_LIMIT_DDL, BURST_DDL)
+        if is_outdated or not is_registered:  # a removed subscriber may have left its row
             connection.execute(sa.delete(table).where(is_target))
         if connection.execute(sa.select(table).where(is_target)).first():
             connection.execute(sa.delete(table).where(is_source))
         else:
             connection.execute(sa.update(table).where(is_source).values(target._asdict()))
+
+
+def _is_booked_further(
+    connection: sa.Connection, rate_limits: sa.Table, source: SubscriberKey, target: SubscriberKey
+) -> bool:
+    """Return whether both have booked a call, and the source's last turn is the later one."""
+    last_turn = sa.select(rate_limits.c.last_turn_at)
+    source_turn = connection.scalar(last_turn.where(belongs_to(rate_limits, [source])))
+    target_turn = connection.scalar(last_turn.where(belongs_to(rate_limits, [target])))
+    return source_turn is not None and target_turn is not None and source_turn > target_turn

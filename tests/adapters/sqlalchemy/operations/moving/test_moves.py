@@ -254,26 +254,51 @@ def test_the_rate_limit_moves(names, store_of, release, command, database):
     assert rows(database, "SELECT subscriber FROM durable_rate_limit") == [("new",)]
 
 
-def test_a_renamed_subscriber_keeps_the_rest_of_its_burst(store_of, release, command, database):
-    store_of(GROUP, "old")
+@pytest.fixture
+def burst_metadata(database):
+    """Return metadata with the empty tables of a rate limit that has a burst."""
     metadata = sa.MetaData()
-    rate_limits = rate_limit_table(metadata)
+    rate_limit_table(metadata)
     burst_table(metadata)
     metadata.drop_all(database)
     metadata.create_all(database)
-    limit = RateLimit(10, per=HOUR, burst=5)
+    return metadata
 
-    def calls_granted(name, wanted):
-        with contextlib.closing(DeliveryTransactions(database, TABLES, HOUR)) as transactions:
-            schedule = SqlAlchemyTurnSchedule(transactions, rate_limits, GROUP, name)
-            limiter = RateLimiter(limit, schedule)
-            return sum(limiter.reserve().is_granted for _ in range(wanted))
 
-    assert calls_granted("old", wanted=2) == 2
+def calls_granted(database, name, wanted):
+    """Ask for calls under a limit with a burst of five, and return how many may start now."""
+    with contextlib.closing(DeliveryTransactions(database, TABLES, HOUR)) as transactions:
+        schedule = SqlAlchemyTurnSchedule(
+            transactions, rate_limit_table(sa.MetaData()), GROUP, name
+        )
+        limiter = RateLimiter(RateLimit(10, per=HOUR, burst=5), schedule)
+        return sum(limiter.reserve().is_granted for _ in range(wanted))
 
-    assert command(release("new", metadata=metadata), RENAME).code == 0
 
-    assert calls_granted("new", wanted=5) == 3
+def test_a_renamed_subscriber_keeps_the_rest_of_its_burst(
+    store_of, release, command, database, burst_metadata
+):
+    store_of(GROUP, "old")
+    assert calls_granted(database, "old", wanted=2) == 2
+
+    assert command(release("new", metadata=burst_metadata), RENAME).code == 0
+
+    assert calls_granted(database, "new", wanted=5) == 3
+
+
+@slow_on_servers
+@pytest.mark.parametrize(("old_calls", "new_calls"), [(4, 1), (1, 4)])
+def test_a_merge_keeps_the_burst_that_is_used_more(
+    old_calls, new_calls, store_of, release, command, database, burst_metadata
+):
+    store_of(GROUP, "old", "new")
+    assert calls_granted(database, "old", wanted=old_calls) == old_calls
+    assert calls_granted(database, "new", wanted=new_calls) == new_calls
+
+    result = command(release("new", metadata=burst_metadata), f"{RENAME} --merge --force")
+
+    assert result.code == 0
+    assert calls_granted(database, "new", wanted=5) == 1
 
 
 @slow_on_servers
