@@ -227,8 +227,8 @@ def _ignored(
             reasons[message_id] = f"is not a dead letter: it is PENDING, and due at {due}"
         elif entry.status is OutboxStatus.SENT:
             reasons[message_id] = (
-                "is SENT, not FAILED; if it failed in a consumer, see `pragmatic-ddd dead-letters`"
-                " or pass --subscriber"
+                "is SENT, not FAILED; if it failed in a durable subscriber, pass --subscriber "
+                "NAME; for a broker's dead letters, see `pragmatic-ddd dead-letters`"
             )
         elif entry.status is not OutboxStatus.FAILED:
             reasons[message_id] = f"is {entry.status}, not FAILED"

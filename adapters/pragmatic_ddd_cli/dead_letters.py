@@ -202,8 +202,8 @@ def _queue(app: str | None, broker: str | None, group: str | None) -> ConsumerDe
         if queue := loaded.dead_letters:
             return queue
         raise CommandError(
-            f"{app} has no broker or no consumer group, so it has no consumer dead letters; for "
-            "those of the outbox, run `pragmatic-ddd list --status failed`",
+            f"this command reads a broker's dead letters, but {app} has no broker or no consumer "
+            "group; for those in the database, run `pragmatic-ddd status`",
             USAGE_ERROR,
         )
     raise CommandError("pass either --app MODULE:NAME, or --broker URL --group NAME", USAGE_ERROR)

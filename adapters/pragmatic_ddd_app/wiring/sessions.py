@@ -44,7 +44,8 @@ def outbox_of(session: Session) -> SqlAlchemyOutbox:
     if not isinstance(session, OutboxSession):
         raise UnitOfWorkError(
             "the session has no outbox: create the Application before the session's transaction "
-            "begins, and on the session's engine; for another engine of the same database, call "
+            "begins, and on the session's engine. In a test with its own engine, call the fixture "
+            "outbox_tester(app, engine=engine). For another engine of the same database, call "
             "app.outbox.attach(engine)"
         )
     return cast("SqlAlchemyOutbox", session.outbox_attachment.outbox)

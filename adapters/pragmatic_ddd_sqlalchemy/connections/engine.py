@@ -311,18 +311,20 @@ def check_same_database(engine: sa.Engine, store_engine: sa.Engine) -> None:
         UnitOfWorkError: The databases differ, or the writer uses a SQLite engine without
             ``make_sqlite_safe``.
     """
-    if not is_safe(engine):
-        raise UnitOfWorkError(
-            f"{engine.url!r} would begin transactions too late: call make_sqlite_safe(engine) "
-            "first; for an AsyncEngine, pass its sync_engine"
-        )
     if engine.pool is not store_engine.pool and database_of(engine.url) != database_of(
         store_engine.url
     ):
         raise UnitOfWorkError(
             f"events are written to {displayed_url(engine)}, but the outbox is read from "
-            f"{displayed_url(store_engine)}: no event would ever be sent. Use the same database "
-            "name in both URLs, even behind a pooler"
+            f"{displayed_url(store_engine)}: no event would ever be sent. In a test of an "
+            "Application, call the fixture outbox_tester(app, engine=engine) instead of attach(). "
+            "Otherwise, use the same database name in both URLs, even behind a pooler"
+        )
+    if not is_safe(engine):
+        raise UnitOfWorkError(
+            f"{engine.url!r} would begin transactions too late: call "
+            "pragmatic_ddd_sqlalchemy.make_sqlite_safe(engine) first; for an AsyncEngine, pass its "
+            "sync_engine"
         )
 
 

@@ -308,8 +308,8 @@ class OutboxSession(Session):
         job = None if work is None else work.uncommitted_job
         if job is not None and sys.exception() is None:
             _logger.warning(
-                "job %s was discarded, because its session was closed without a commit: call "
-                "commit() after enqueue(), or rollback() if the job must not run",
+                "job %s was discarded, because its session was closed without a successful commit: "
+                "call commit() after enqueue(), or rollback() if the job must not run",
                 job,
             )
         super().close()

@@ -183,6 +183,15 @@ def test_a_connection_in_autocommit_is_rejected() -> None:
         assert shop.rows() == []
 
 
+def test_a_test_database_is_reported_before_its_settings(tmp_path: Path) -> None:
+    test_engine = sa.create_engine("sqlite://")
+    with sqlite_shop(tmp_path) as shop, test_engine.connect() as connection:
+        recorder = shop.outbox.recorder(connection)
+        with pytest.raises(UnitOfWorkError, match=r"outbox_tester\(app, engine=engine\)"):
+            recorder.record("test.job", "j1", Happened(aggregate_id="j1"))
+    test_engine.dispose()
+
+
 def test_another_database_is_rejected_though_it_has_such_a_table(tmp_path: Path) -> None:
     elsewhere = create_sqlite_engine(tmp_path / "elsewhere.db")
     metadata.create_all(elsewhere)

@@ -289,7 +289,7 @@ def test_a_renamed_subscriber_keeps_the_rest_of_its_burst(
 @slow_on_servers
 @pytest.mark.parametrize(("old_calls", "new_calls"), [(4, 1), (1, 4)])
 def test_a_merge_keeps_the_burst_that_is_used_more(
-    old_calls, new_calls, store_of, release, command, database, burst_metadata
+    *, old_calls, new_calls, store_of, release, command, database, burst_metadata
 ):
     store_of(GROUP, "old", "new")
     assert calls_granted(database, "old", wanted=old_calls) == old_calls
