@@ -16,7 +16,7 @@ CORRECT = (FIRST, SECOND, OTHER, DEPENDENT, DELAYED)
 
 _PROGRAM = """
 import runpy, secrets
-from pragmatic_ddd_sqlalchemy.durable import appending
+from pragmatic_ddd_sqlalchemy.deliveries import appending
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore as Store
 from tests.acceptance.faults.durable import part
 part._PATIENCE_SECONDS = 30
@@ -25,8 +25,10 @@ runpy.run_module("tests.acceptance.faults.durable", run_name="__main__")
 """
 _BUGS = {
     "lost": """
-store = Store.store
-Store.store = lambda self, all: store(self, [one for one in all if one.message.aggregate_id != "3"])
+store_and_claim = Store.store_and_claim
+Store.store_and_claim = lambda self, events, requests: store_and_claim(
+    self, [event for event in events if event.message.aggregate_id != "3"], requests
+)
 """,
     "applied_twice": """
 from pragmatic_ddd.application.durable.processing import _Attempt
