@@ -62,8 +62,8 @@ def test_a_lost_connection_is_an_error_and_not_a_shorter_list(queue, gate):
 def test_a_dead_letter_is_kept_unless_its_redrive_is_confirmed(
     client, topic, queue, *, changes, error, copies
 ):
-    timeout = queue.config.send_timeout / 6
-    queue = RedisDeadLetterQueue(attrs.evolve(queue.config, send_timeout=timeout, **changes))
+    # Keep the default timeout: an idle Redis ends WAIT up to 100 ms late, which a short one misses.
+    queue = RedisDeadLetterQueue(attrs.evolve(queue.config, **changes))
     ids = ids_of(queue.read())
 
     with pytest.raises(InfrastructureError, match=error):

@@ -155,7 +155,8 @@ def test_publishing_waits_for_replicas(
     own: Service, own_client: "redis.Redis", tmp_path: Path
 ) -> None:
     topic = unique("events")
-    with an_event_manager(topic, url=own.url, replicas=1, send_timeout=_SHORT) as manager:
+    # Keep the default timeout: an idle Redis ends WAIT up to 100 ms late, which a short one misses.
+    with an_event_manager(topic, url=own.url, replicas=1) as manager:
         with pytest.raises(EventUnconfirmedError, match="0 of 1 replicas"):
             manager.publish_stored(a_stored_event())
         assert manager.durability.survives_node_loss
