@@ -311,6 +311,7 @@ def check_same_database(engine: sa.Engine, store_engine: sa.Engine) -> None:
         UnitOfWorkError: The databases differ, or the writer uses a SQLite engine without
             ``make_sqlite_safe``.
     """
+    # This comes first, because advice on an engine's settings is useless for the wrong database.
     if engine.pool is not store_engine.pool and database_of(engine.url) != database_of(
         store_engine.url
     ):

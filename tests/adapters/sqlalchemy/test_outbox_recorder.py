@@ -183,7 +183,7 @@ def test_a_connection_in_autocommit_is_rejected() -> None:
         assert shop.rows() == []
 
 
-def test_a_test_database_is_reported_before_its_settings(tmp_path: Path) -> None:
+def test_the_error_for_a_test_engine_names_outbox_tester(tmp_path: Path) -> None:
     test_engine = sa.create_engine("sqlite://")
     with sqlite_shop(tmp_path) as shop, test_engine.connect() as connection:
         recorder = shop.outbox.recorder(connection)

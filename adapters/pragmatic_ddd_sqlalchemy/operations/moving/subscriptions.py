@@ -48,16 +48,16 @@ def move_state(
     Of two rate limits, the one that is booked further ahead stays, with its burst. The other would
     allow calls that have already been made.
     """
-    is_booked_further = any(
-        _is_booked_further(connection, table, source, target)
+    keeps_source_limit = any(
+        _source_has_later_turn(connection, table, source, target)
         for table in tables
         if table.info[DDL] == RATE_LIMIT_DDL
     )
     for table in tables:
         is_source = belongs_to(table, [source])
         is_target = belongs_to(table, [target])
-        is_outdated = is_booked_further and table.info[DDL] in (RATE_LIMIT_DDL, BURST_DDL)
-        if is_outdated or not is_registered:  # a removed subscriber may have left its row
+        replaces_target = keeps_source_limit and table.info[DDL] in (RATE_LIMIT_DDL, BURST_DDL)
+        if replaces_target or not is_registered:  # a removed subscriber may have left its row
             connection.execute(sa.delete(table).where(is_target))
         if connection.execute(sa.select(table).where(is_target)).first():
             connection.execute(sa.delete(table).where(is_source))
@@ -65,7 +65,7 @@ def move_state(
             connection.execute(sa.update(table).where(is_source).values(target._asdict()))
 
 
-def _is_booked_further(
+def _source_has_later_turn(
     connection: sa.Connection, rate_limits: sa.Table, source: SubscriberKey, target: SubscriberKey
 ) -> bool:
     """Return whether both have booked a call, and the source's last turn is the later one."""
