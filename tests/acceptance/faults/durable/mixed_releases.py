@@ -1,4 +1,4 @@
-"""The scenario in which release 0.4.0 and the current code share the tables."""
+"""The scenario in which release 0.5.0 and the current code share the tables."""
 
 import functools
 import itertools
@@ -17,8 +17,8 @@ from tests.acceptance.faults.durable.traced_worker import run_traced, traced_eve
 from tests.acceptance.faults.durable.worker import Worker
 from tests.script import ROOT
 
-_OLD = "0.4.0"
-_OLD_COMMIT = "86d69f5e"
+_OLD = "0.5.0"
+_OLD_COMMIT = "2e1d4f13"
 _CURRENT = "current"
 _RELEASES = (_OLD, _CURRENT)
 _BACKLOG_STEPS = 10
