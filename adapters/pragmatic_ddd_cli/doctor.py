@@ -10,7 +10,7 @@ import typer
 
 from pragmatic_ddd.application.configuration.setting_types import duration
 from pragmatic_ddd.application.diagnosis import Severity, counted
-from pragmatic_ddd_app.doctor.subscriber_checks import LagResult
+from pragmatic_ddd_app.doctor.subscriber_checks import LagResult, SubscribersResult
 from pragmatic_ddd_app.wiring.arguments import ALL_ROLES, checked_roles
 from pragmatic_ddd_cli import options
 from pragmatic_ddd_cli.advice import with_target
@@ -67,7 +67,9 @@ def doctor(
         totals = {"ok": is_ok, "errors": errors, "warnings": warnings}
         lags = [list(map(attrs.asdict, it.topics)) for it in results if isinstance(it, LagResult)]
         details = {"checks": checks, "findings": list(map(attrs.asdict, findings))}
-        print_json(totals | details | {"consumer_lag": lags[0] if lags else None})
+        unsubscribed = [name for result in results for name in _unsubscribed_events(result)]
+        facts = {"consumer_lag": lags[0] if lags else None, "unsubscribed_events": unsubscribed}
+        print_json(totals | details | facts)
     else:
         for result in results:
             _print(result, app, database)
@@ -76,6 +78,10 @@ def doctor(
         skipped = counted(sum(one.status == "skipped" for one in results), "check")
         print_line(f"{counted(errors, 'error')}, {counted(warnings, 'warning')}, {skipped} skipped")
     return SUCCESS if is_ok else FAILURE
+
+
+def _unsubscribed_events(result: CheckResult) -> Sequence[str]:
+    return result.unsubscribed_events if isinstance(result, SubscribersResult) else ()
 
 
 def _threshold(text: str) -> dt.timedelta:
@@ -132,6 +138,8 @@ def _print(result: CheckResult, app: str | None, database: str | None) -> None:
         kind = "undelivered message" if lag.excludes_prefetched else "unacknowledged message"
         note = _PREFETCHED if lag.excludes_prefetched else ""
         print_line(f"{_INDENT}{lag.topic}: {counted(lag.messages, kind)}{age}{note}")
+    if events := _unsubscribed_events(result):
+        print_line(f"{_INDENT}no subscriber in this application: {', '.join(events)}")
     for finding in result.findings:
         severity = "" if finding.severity == result.status else f"{finding.severity}: "
         print_line(f"{_INDENT}{severity}{finding.problem}")

@@ -18,12 +18,20 @@ def unlisted_events(declared: Iterable[object], listed: EventTypes) -> list[type
 
     A base class that has a listed subclass stands for its subclasses, so it is not added.
     """
+    return [
+        event
+        for event in handled_classes(declared, listed)
+        if event.event_type and not any(issubclass(other, event) for other in listed)
+    ]
+
+
+def handled_classes(declared: Iterable[object], listed: EventTypes) -> list[type[DomainEvent]]:
+    """Return the classes that these handlers take, with or without a name."""
     found = [
         event
         for declaration in declared
         for annotation in _annotations(declaration, listed)
         for event in _classes_in(annotation)
-        if event.event_type and not any(issubclass(other, event) for other in listed)
     ]
     return list(dict.fromkeys(found))
 

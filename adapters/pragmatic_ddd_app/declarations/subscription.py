@@ -13,7 +13,7 @@ from sqlalchemy.orm import Mapper, Session
 
 from pragmatic_ddd.application.arguments import check_port
 from pragmatic_ddd.application.inbox import OnceSubscriber
-from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, takes_arguments
 from pragmatic_ddd.errors import SubscriptionError
@@ -213,9 +213,20 @@ def event_types_of(owner: str, wanted: object, known: EventTypes, advice: str = 
             )
         matches = [each for each in known if issubclass(each, one)]
         if not matches:
-            raise SubscriptionError(f"{owner}: add {one.__qualname__} to Application(events=[...])")
+            raise SubscriptionError(f"{owner}: {unlisted_event_advice(one)}")
         found += matches
     return list(dict.fromkeys(found))
+
+
+def unlisted_event_advice(event: type[DomainEvent]) -> str:
+    """Return how to make a class that a handler takes known to the application."""
+    if event.event_type:
+        return f"add {event.__qualname__} to Application(events=[...])"
+    if event in (DomainEvent, Job) or event.__subclasses__():
+        return f"add the subclasses of {event.__qualname__} to Application(events=[...])"
+    bases = ", ".join(base.__name__ for base in event.__bases__)
+    declaration = f'class {event.__name__}({bases}, name="...")'
+    return f"{event.__qualname__} has no name: declare it as {declaration}"
 
 
 def _topic_problem(topic: object) -> str | None:

@@ -42,6 +42,7 @@ from pragmatic_ddd_app.doctor.decoding_checks import DecodingCheck
 from pragmatic_ddd_app.doctor.move_check import move_problems
 from pragmatic_ddd_app.doctor.subscriber_checks import (
     LagResult,
+    SubscribersResult,
     delay_problems,
     inbox_problems,
     measure_lag,
@@ -122,12 +123,18 @@ class ApplicationChecks:
         }
         if not self._asks_broker:
             skip = [*skip, "topics", "consumer-lag"]
-        return [
-            LagResult(check=one.check, findings=one.findings, topics=self._lag)
-            if one.check == "consumer-lag" and self._lag
-            else one
-            for one in self.database.run_with(checks, skip)
-        ]
+        return [self._with_details(result) for result in self.database.run_with(checks, skip)]
+
+    def _with_details(self, result: CheckResult) -> CheckResult:
+        """Add the facts that ``doctor`` prints although they are not problems."""
+        if result.check == "consumer-lag" and self._lag:
+            return LagResult(check=result.check, findings=result.findings, topics=self._lag)
+        has_run = result.check == "subscribers" and result.skip_reason is None
+        if has_run and (events := self.subscriptions.unsubscribed_events()):
+            return SubscribersResult(
+                check=result.check, findings=result.findings, unsubscribed_events=events
+            )
+        return result
 
     def _dead_letters(self) -> Iterator[Problem]:
         yield from self.database.read(row_checks.dead_letter_problems, self.database.store.table)

@@ -37,6 +37,13 @@ class LagResult(CheckResult):
     topics: Sequence[ConsumerLag]
 
 
+@attrs.frozen(kw_only=True)
+class SubscribersResult(CheckResult):
+    """The result of the ``subscribers`` check, with the events that no subscriber takes."""
+
+    unsubscribed_events: Sequence[str]
+
+
 def delay_problems(
     subscriptions: Sequence[Subscription], manager: object, settings: IConfigurationSource
 ) -> Iterator[Problem]:

@@ -181,6 +181,25 @@ class Subscriptions:
             *unread_problems(formats, self.declared, self.topics(roles, published=False)),
         ]
 
+    def unsubscribed_events(self) -> list[str]:
+        """Return the names of the events that no subscriber, saga or read model takes."""
+        subscribed = subscribed_names(self.declared)
+        if self._messaging.is_custom and not self._messaging.has_broker:
+            subscribed.update(self._messaging.inspected.subscribers())
+        return sorted({event.event_type for event in self._messaging.events} - subscribed)
+
+    def warn_of_missing_routers(self, roles: Collection[str]) -> None:
+        """Log a warning if no event of a process with these roles would reach a subscriber."""
+        messaging = self._messaging
+        if "consume" not in roles or messaging.has_broker:
+            return
+        if not (self.declared or messaging.inspected.subscribers()):
+            _logger.warning(
+                "the application has no subscriber and no broker, so it handles no event: pass its "
+                "routers as Application(routers=[...]), and import the modules that declare their "
+                "subscribers. To keep the events in the outbox instead, pass roles=[]"
+            )
+
     def saga_warnings(self, roles: Collection[str]) -> list[Problem]:
         """Return each attribute that the sagas of these roles would lose or round, with its fix."""
         sagas = [subscription.saga.saga for subscription in self.run_by(roles) if subscription.saga]

@@ -98,6 +98,7 @@ class Runtime:
                     check_not_moved(subscriptions, self._transactions)
             uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
             stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
+            subscriptions.warn_of_missing_routers(roles)
             if roles:
                 self._mismatches.report_at_start()
             if subscriptions.jobs is not None:
@@ -170,6 +171,12 @@ class Runtime:
         # A handler that ended between the two queries may have raised another event.
         return scheduler is None or (scheduler.is_idle() and scheduler.activity is activity)
 
+    def _has_left_work(self) -> bool:
+        """Return whether the durable subscribers of this process have work after they stopped."""
+        if self.durable is None or not self.durable.consumes:
+            return False
+        return bool(self._wiring.store.backlog().pending) or not self.durable.scheduler.is_idle()
+
     def _add_durable_parts(self, setup: DurableSetup) -> None:
         wiring, roles, config = self._wiring, self._roles, setup.config
         self._transactions = DeliveryTransactions(wiring.store.engine, setup.tables, config.lease)
@@ -218,6 +225,7 @@ class Runtime:
         relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
         if "write" not in self._roles:  # a relay would compete with the eager publisher
             self._poll_sooner_after_events(relay)
+        stack.callback(self._wiring.notifier.request_blocks.note_shutdown, self._has_left_work)
         self.manager.start()
         stack.callback(self.manager.shutdown)
         if "relay" in self._roles:

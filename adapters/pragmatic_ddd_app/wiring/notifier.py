@@ -8,6 +8,7 @@ import attrs
 
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay
 from pragmatic_ddd.ports import Reservation, StoredMessage
+from pragmatic_ddd_app.wiring.request_blocks import RequestBlockCheck
 
 _logger = logging.getLogger(__name__)
 
@@ -31,6 +32,7 @@ class CommitNotifier:
 
     expects_start: bool
     senders: Senders = attrs.Factory(lambda: Senders(process_id=0))
+    request_blocks: RequestBlockCheck = attrs.field(factory=RequestBlockCheck, init=False)
     _warned_in: int = attrs.field(default=0, init=False)
 
     def reserve(self, count: int) -> Reservation | None:
@@ -42,6 +44,7 @@ class CommitNotifier:
             eager.cancel(reservation)
 
     def announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
+        self.request_blocks.note_commit()
         senders = self.senders
         if senders.process_id != os.getpid():
             self._warn_once()

@@ -1,0 +1,194 @@
+"""Common first mistakes get a message that names them, and their correct neighbours get none."""
+
+import asyncio
+import contextvars
+import json
+import logging
+import sys
+import threading
+import types
+
+import httpx
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
+from pragmatic_ddd_cli import main
+from pragmatic_ddd_local import InMemoryEventManager
+
+
+class OrderPaid(DomainEvent, name="beginner.order.paid"):
+    pass
+
+
+class SendReceipt(Job, name="beginner.send-receipt"):
+    pass
+
+
+@pytest.fixture
+def new_app(tmp_path):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    created = []
+
+    def create(**options):
+        metadata = sa.MetaData()
+        app = Application(engine, metadata=metadata, **options)
+        metadata.create_all(engine)
+        created.append(app)
+        return app
+
+    yield create
+    for app in created:
+        app.store.close()
+    engine.dispose()
+
+
+def router_for(event_type, handler=lambda _: None):
+    router = Router()
+    router.subscriber("mail", event_type=event_type)(handler)
+    return router
+
+
+def warnings_in(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize("durable", [True, False])
+def test_a_forgotten_router_is_reported_at_the_start(new_app, caplog, durable):
+    with new_app(events=[OrderPaid], durable=durable):
+        (message,) = warnings_in(caplog)
+
+    assert "no subscriber and no broker" in message
+    assert "routers=" in message
+
+
+def manager_with_a_subscriber(serializer):
+    manager = InMemoryEventManager(serializer)
+    manager.register_subscriber("packing", OrderPaid, lambda _: None)
+    return manager
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"roles": "write", "durable": True},
+        {"routers": [router_for(SendReceipt)], "durable": True},
+        {"event_manager": manager_with_a_subscriber},
+    ],
+)
+def test_an_event_without_a_subscriber_is_otherwise_no_problem(new_app, caplog, options):
+    with new_app(events=[OrderPaid], **options) as app:
+        assert app.diagnose() == []
+
+    assert warnings_in(caplog) == []
+
+
+def test_doctor_lists_events_without_a_subscriber_and_passes(new_app, monkeypatch, capsys):
+    app = new_app(events=[OrderPaid], routers=[router_for(SendReceipt)], durable=True)
+    monkeypatch.setitem(sys.modules, "beginner", types.SimpleNamespace(app=app))
+    command = ["doctor", "--strict", "--app", "beginner:app"]
+
+    assert main(command) == 0
+    assert "no subscriber in this application: beginner.order.paid\n" in capsys.readouterr().out
+    assert main([*command, "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["unsubscribed_events"] == ["beginner.order.paid"]
+
+
+def send_receipt(app):
+    with app.session() as session, session.begin():
+        enqueue(session, SendReceipt())
+
+
+@pytest.fixture
+def busy_app(new_app):
+    """An application that always has a backlog, because each job enqueues another."""
+    router = router_for(SendReceipt, lambda _: send_receipt(app))
+    app = new_app(routers=[router], durable=True)
+    return app
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_block_for_each_request_that_leaves_jobs_is_reported_once(busy_app, caplog, is_async):
+    async def async_request():
+        async with busy_app:
+            send_receipt(busy_app)
+
+    counts = []
+    for _ in range(3):
+        if is_async:
+            asyncio.run(async_request())
+        else:
+            with busy_app:
+                send_receipt(busy_app)
+        counts.append(len(warnings_in(caplog)))
+
+    assert counts == [0, 1, 1]
+    assert "lifespan=app.lifespan" in caplog.text
+
+
+def test_a_server_that_restarts_with_a_backlog_is_quiet(busy_app, caplog):
+    for _ in range(2):
+        with busy_app:
+            request_context = contextvars.Context()
+            request_context.run(send_receipt, busy_app)
+
+    assert warnings_in(caplog) == []
+
+
+def test_blocks_inside_a_running_application_are_quiet(busy_app, caplog):
+    for _ in range(2):
+        busy_app.start()
+        with busy_app:
+            send_receipt(busy_app)
+        busy_app.shutdown()
+
+    assert warnings_in(caplog) == []
+
+
+def test_blocks_whose_jobs_have_run_are_quiet(new_app, caplog):
+    calls = threading.Semaphore(0)
+    app = new_app(routers=[router_for(SendReceipt, lambda _: calls.release())], durable=True)
+    for _ in range(2):
+        with app:
+            send_receipt(app)
+            assert calls.acquire(timeout=60)
+
+    assert warnings_in(caplog) == []
+
+
+@pytest.mark.parametrize(("events", "error"), [([], TypeError), ([OrderPaid], SubscriptionError)])
+def test_a_job_without_a_name_is_told_to_get_one(new_app, events, error):
+    class Unnamed(Job):
+        pass
+
+    with pytest.raises(error, match=r'has no name.*class Unnamed\(Job, name="..."\)'):
+        new_app(events=events, routers=[router_for(Unnamed)], durable=True)
+
+
+def test_a_base_class_is_told_to_list_its_subclasses(new_app):
+    class MailJob(Job):
+        pass
+
+    class SendMail(MailJob, name="beginner.send-mail"):
+        pass
+
+    with pytest.raises(SubscriptionError, match=r"add the subclasses of .*MailJob to Application"):
+        new_app(events=[OrderPaid], routers=[router_for(MailJob)], durable=True)
+    new_app(events=[SendMail], routers=[router_for(MailJob)], durable=True)
+
+
+def test_a_web_server_that_is_given_the_application_names_the_mistake(new_app):
+    app = new_app(events=[OrderPaid])
+    request = httpx.Request("GET", "http://localhost/")
+
+    with pytest.raises(TypeError, match="not a web application"):
+        httpx.WSGITransport(app).handle_request(request)
+    with pytest.raises(TypeError, match="not a web application"):
+        asyncio.run(httpx.ASGITransport(app).handle_async_request(request))
+
+
+def test_code_that_accepts_an_application_or_its_factory_keeps_working(new_app):
+    app = new_app(events=[OrderPaid])
+
+    assert (app() if callable(app) else app) is app
