@@ -79,15 +79,13 @@ class BatchResults:
             self.dead += other.dead
             self.interrupt = self.interrupt or other.interrupt
 
-    def correct(self, delivered: Delivered) -> None:
-        """Replace a message's result with a confirmation, unless it has been written already."""
-        claimed = delivered.claimed
+    def discard_unconfirmed(self, claimed: ClaimedMessage) -> bool:
+        """Drop a message's unwritten failure or release, and return whether it had one."""
         count = len(self)
         self.untried = [message for message in self.untried if message is not claimed]
         self.failed = [failure for failure in self.failed if failure.claimed is not claimed]
         self.dead = [failure for failure in self.dead if failure.claimed is not claimed]
-        if len(self) < count:
-            self.sent.append(delivered)
+        return len(self) < count
 
     def write(self, store: IOutboxStore, metrics: IEventMetrics, path: PublishPath) -> None:
         """Write the results to the store with one call per list, emptying each list in turn.

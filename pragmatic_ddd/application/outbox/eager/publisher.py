@@ -477,16 +477,23 @@ class Coordinator:
         self._release([stored for one in recorded for stored in self.queue.advance(one)])
 
     def _resolve_doubts(self) -> None:
-        """Confirm the messages that were stored and marked as sent, although their send failed.
+        """Count the messages that were stored and marked as sent, although their send failed.
 
         No retry follows such a failure, so nothing else would count them or end the outage.
+
+        Nothing is written for them. SENT may be visible on the primary alone, and a confirmation
+        could then reach a promoted standby that has no delivery. There, the row is still unsent,
+        and the relay takes it when its claim expires.
         """
         for finished in self._finished:
             for claimed in finished.in_doubt:
                 entry = self.store.find(claimed.message.message_id)
-                if entry is not None and entry.status is OutboxStatus.SENT:
-                    self._unwritten.correct(Delivered(claimed=claimed, receipt=STORED_RECEIPT))
-                    self.health.confirmed()
+                if entry is None or entry.status is not OutboxStatus.SENT:
+                    continue
+                self.health.confirmed()
+                if self._unwritten.discard_unconfirmed(claimed):
+                    delivered = Delivered(claimed=claimed, receipt=STORED_RECEIPT)
+                    report_sent(self.metrics, [delivered], PublishPath.EAGER)
 
     def _claim(self) -> None:
         due = self.queue.due_claims(self.config.batch_size)

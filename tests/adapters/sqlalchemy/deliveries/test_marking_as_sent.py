@@ -420,6 +420,17 @@ def test_the_successor_of_a_marked_row_needs_no_poll(engine, relay_sleeps, queue
         eventually(lambda: handled == ["a1", "a2"])
 
 
+def lose_first_response(engine, database):
+    """Make the first statement that stores and marks fail after its commit."""
+    losses = itertools.count()
+
+    def lose_response(connection, _cursor, statement, *_):
+        if is_marking(statement) and states(database) and next(losses) == 0:
+            connection.exec_driver_sql("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    sa.event.listen(engine, "after_cursor_execute", lose_response)
+
+
 @pytest.mark.parametrize("raised", ["first", "first second"])
 def test_a_lost_response_is_no_lost_lease_and_no_lasting_outage(
     engine, database, metrics, relay_sleeps, raised
@@ -427,15 +438,10 @@ def test_a_lost_response_is_no_lost_lease_and_no_lasting_outage(
     app = an_app(engine, {"durable.poll-interval": "50ms"}, metrics=metrics)
     handled = []
     app.subscriber("ship", event_type=Step)(lambda event: handled.append(event.label))
-    losses = itertools.count()
-
-    def lose_response(connection, _cursor, statement, *_):
-        if is_marking(statement) and states(database) and next(losses) == 0:
-            connection.exec_driver_sql("SELECT pg_terminate_backend(pg_backend_pid())")
 
     with app:
         wait_for_start(app, relay_sleeps)
-        sa.event.listen(engine, "after_cursor_execute", lose_response)
+        lose_first_response(engine, database)
         raise_events(app, 1, raised)
         expected = raised.split()
         eventually(lambda: metrics.count("published") == len(expected))
@@ -445,3 +451,38 @@ def test_a_lost_response_is_no_lost_lease_and_no_lasting_outage(
     assert handled == expected
     assert metrics.count("publish_failed") == 1
     assert metrics.count("lease_lost") == 0
+
+
+def test_a_mark_that_was_only_read_is_not_written_after_a_failover(
+    engine, outbox, database, relay_sleeps, monkeypatch
+):
+    app = an_app(engine)
+    handled = []
+    app.subscriber("ship", event_type=Step)(lambda event: handled.append(event.label))
+    find = SqlAlchemyOutboxStore.find
+    statuses_read = []
+
+    def find_and_fail_over(store, message_id):
+        entry = find(store, message_id)
+        # The promoted standby has the business commit, but not the one that stored and marked.
+        with database.begin() as connection:
+            connection.execute(sa.delete(TABLES.deliveries))
+            connection.execute(sa.delete(TABLES.queues))
+            unsent = {"status": "PENDING", "sent_at": None, "receipt": None}
+            connection.execute(sa.update(outbox.table).values(unsent))
+        statuses_read.append(entry.status)
+        return entry
+
+    monkeypatch.setattr(SqlAlchemyOutboxStore, "find", find_and_fail_over)
+    with app:
+        wait_for_start(app, relay_sleeps)
+        lose_first_response(engine, database)
+        raise_events(app, 1, "first")
+        eventually(lambda: statuses_read)
+
+    assert statuses_read == ["SENT"]
+    assert outbox_statuses(database) == ["PENDING"]
+
+    change(database, outbox.table, due_at=outbox.table.c.created_at)  # the claim expires
+    with app:
+        eventually(lambda: handled == ["first"])
