@@ -1,7 +1,10 @@
 """Alembic autogenerate support for the library's tables and column types.
 
-Importing this module registers it with Alembic. Importing the package or calling ``outbox_table``
-imports it if Alembic is already loaded, which it is under the ``alembic`` command.
+Importing this module registers it with Alembic. Once Alembic is loaded, importing the package,
+calling ``outbox_table`` or reflecting any table imports it.
+
+A library table that is missing from the target metadata may hold unsent events, so this module
+hides its removal, and that of its indexes.
 
 Alembic ignores ``ddl_if`` and ``after_create``, which give the outbox partial indexes on some
 databases and generated columns on others. This module hides those objects from the comparison, and
@@ -11,6 +14,7 @@ It also keeps Alembic from reporting that an existing ``Versioned`` column has n
 """
 
 import functools
+import logging
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
@@ -30,6 +34,9 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     index_name,
 )
 from pragmatic_ddd_sqlalchemy.versioned import OPTIONAL_DEFAULT
+
+# The logging configuration in alembic.ini disables all existing loggers but Alembic's.
+_logger = logging.getLogger("alembic.autogenerate.pragmatic_ddd")
 
 _COLUMN_TYPES = "pragmatic_ddd_sqlalchemy.column_types"
 _GENERATED_TYPES: dict[str, sa.types.TypeEngine[Any]] = {
@@ -159,6 +166,82 @@ def _outbox_for(context: AutogenContext, table: sa.Table) -> sa.Table | None:
     return next((one for one in outboxes if (one.schema or default, one.name) == wanted), None)
 
 
+def _is_kept(live: object) -> bool:
+    """Return whether the library needs a reflected object that the target metadata lacks."""
+    # Not at the top: this module can be imported while the tables are still being defined.
+    from pragmatic_ddd_sqlalchemy.table_catalog import definition_of
+
+    if not isinstance(live, sa.Table | sa.Column | sa.Index | sa.UniqueConstraint):
+        return False
+    table = live if isinstance(live, sa.Table) else live.table
+    if table is None or (definition := definition_of(table)) is None:
+        return False
+    if isinstance(live, sa.Table):
+        _log_kept(live, definition)
+        return True
+    # The metadata has a copy of the table, or a model that maps a part of it.
+    if isinstance(live, sa.Column):
+        return live.name in definition.c or (_is_outbox(definition) and live.name in GENERATED)
+    return any(
+        live.name == str(index.name).replace(definition.name, table.name, 1)
+        for index in _indexes_of(definition)
+    )
+
+
+def _log_kept(live: sa.Table, definition: sa.Table) -> None:
+    arguments = repr(live.name) + (f", schema={live.schema!r}" if live.schema else "")
+    call = f"pragmatic_ddd_sqlalchemy.migrations.drop_tables({arguments})"
+    if live.name != definition.name:
+        call = f"op.drop_table({arguments}), because drop_tables takes only the default names"
+    _logger.info(
+        "Keeping the pragmatic-ddd table %r, which is not in target_metadata. To drop it with its "
+        "rows, write a revision that calls %s",
+        live.fullname,
+        call,
+    )
+
+
+def _indexes_of(table: sa.Table) -> list[sa.Index | sa.UniqueConstraint]:
+    unique = [item for item in table.constraints if isinstance(item, sa.UniqueConstraint)]
+    return [*table.indexes, *unique]
+
+
+def _is_needless_rename(context: AutogenContext, item: object) -> bool:
+    """Return whether an outbox index exists, and works, under a name from a naming convention.
+
+    Releases up to 0.5.0 applied the convention. Alembic would drop and rebuild such an index.
+    """
+    if not isinstance(item, sa.Index | sa.UniqueConstraint) or item.table is None:
+        return False
+    database = context.dialect.name
+    if database in MYSQL or (database == "sqlite" and isinstance(item, sa.Index)):
+        return False  # statements name the index, so it must be renamed
+    outbox = _outbox_for(context, item.table)
+    if outbox is None or not context.inspector.has_table(outbox.name, outbox.schema):
+        return False
+    for index in _indexes_of(outbox):
+        old_name = _conventional_name(index, outbox, context.dialect)
+        if old_name != index.name and item.name in (old_name, index.name):
+            indexes = context.inspector.get_indexes(outbox.name, outbox.schema)
+            unique = context.inspector.get_unique_constraints(outbox.name, outbox.schema)
+            return any(live["name"] == old_name for live in (*indexes, *unique))
+    return False
+
+
+def _conventional_name(
+    index: sa.Index | sa.UniqueConstraint, table: sa.Table, dialect: sa.Dialect
+) -> str:
+    """Return the name that an index would have in the database if it were not exempt."""
+    name = "".join(str(index.name))  # a plain string, without the exemption
+    names = index.columns.keys()
+    is_index = isinstance(index, sa.Index)
+    copy = sa.Index(name, *names) if is_index else sa.UniqueConstraint(*names, name=name)
+    metadata = sa.MetaData(table.schema, naming_convention=table.metadata.naming_convention)
+    sa.Table(table.name, metadata, *(sa.Column(column, sa.Text) for column in names), copy)
+    # It shortens a name that is too long.
+    return str(dialect.identifier_preparer.format_constraint(copy)).strip('"')
+
+
 def _assume_optional_default(item: object, live: object) -> None:
     """Give a reflected version column the default. Hiding it would hide its other differences."""
     is_optional = isinstance(item, sa.Column) and OPTIONAL_DEFAULT in item.info
@@ -177,9 +260,12 @@ def _hiding(run_filters: Callable[..., bool]) -> Callable[..., bool]:
         compare_to: object,
     ) -> bool:
         _assume_optional_default(object_, compare_to)
-        return not _is_hidden(self, object_, is_live=reflected) and run_filters(
-            self, object_, name, type_, reflected, compare_to
-        )
+        if _is_hidden(self, object_, is_live=reflected) or _is_needless_rename(self, object_):
+            return False
+        if not run_filters(self, object_, name, type_, reflected, compare_to):
+            return False
+        is_removed = reflected and compare_to is None
+        return not (is_removed and _is_kept(object_))
 
     return run
 

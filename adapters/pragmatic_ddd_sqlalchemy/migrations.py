@@ -10,37 +10,10 @@ import sqlalchemy as sa
 from alembic import op
 
 import pragmatic_ddd_sqlalchemy.autogenerate  # noqa: F401  # or it would report false differences
-from pragmatic_ddd_sqlalchemy.durable.tables import (
-    burst_table,
-    durable_tables,
-    rate_limit_table,
-    read_model_table,
-)
-from pragmatic_ddd_sqlalchemy.tables import (
-    creation_ddl,
-    dialect_named,
-    event_places_table,
-    id_segment_table,
-    inbox_table,
-    outbox_archive_table,
-    outbox_table,
-    watermark_table,
-)
+from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
+from pragmatic_ddd_sqlalchemy.tables import creation_ddl, dialect_named
 
 __all__ = ["create_tables", "drop_tables"]
-
-_DEFINITIONS = (
-    outbox_table,
-    outbox_archive_table,
-    inbox_table,
-    watermark_table,
-    durable_tables,
-    rate_limit_table,
-    burst_table,
-    read_model_table,
-    event_places_table,
-    id_segment_table,
-)
 
 
 def create_tables(*names: str, schema: str | None = None) -> None:
@@ -80,7 +53,8 @@ def drop_tables(*names: str, schema: str | None = None) -> None:
 
 
 def _tables_named(names: Sequence[object], schema: str | None) -> list[sa.Table]:
-    known = _all_tables(schema)
+    # New definitions: by the time an old revision runs, the target may have lost the tables.
+    known = all_tables(schema)
     expected = f"expected one or more of {', '.join(sorted(known))}"
     if not names:
         raise ValueError(f"no table name was given: {expected}")
@@ -95,16 +69,8 @@ def _tables_named(names: Sequence[object], schema: str | None) -> list[sa.Table]
         if names.count(name) > 1:
             raise ValueError(f"table {name!r} is named more than once")
         target = _target_metadata_of(known[name])
-        tables.append(known[name] if target is None else _all_tables(schema, target)[name])
+        tables.append(known[name] if target is None else all_tables(schema, target)[name])
     return tables
-
-
-def _all_tables(schema: str | None, target: sa.MetaData | None = None) -> dict[str, sa.Table]:
-    """Define the tables anew: by the time an old revision runs, the target may have lost them."""
-    metadata = sa.MetaData(naming_convention=None if target is None else target.naming_convention)
-    for define in _DEFINITIONS:
-        define(metadata, schema=schema)
-    return {table.name: table for table in metadata.tables.values()}
 
 
 def _target_metadata_of(table: sa.Table) -> sa.MetaData | None:

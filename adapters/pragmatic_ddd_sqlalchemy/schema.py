@@ -91,10 +91,12 @@ Reflected = Mapping[str, Any]
 _MIGRATE = "migrate the table to the definition that `pragmatic-ddd schema` prints"
 _CHANGE_SERVER = "change the URL or the server accordingly"
 _WHEN_DEFINED = {
-    RATE_LIMIT_DDL: ", after declaring the subscribers that have a rate_limit",
-    BURST_DDL: ", after declaring the subscribers whose rate_limit has a burst",
-    READ_MODEL_DDL: ", after declaring the read models",
+    RATE_LIMIT_DDL: "declaring the subscribers that have a rate_limit",
+    BURST_DDL: "declaring the subscribers whose rate_limit has a burst",
+    READ_MODEL_DDL: "declaring the read models",
+    "id_segment_ddl": "id_segment_table(metadata)",
 }
+_BY_APPLICATION = "Application(..., metadata=metadata), not before"
 
 
 def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None:
@@ -177,7 +179,8 @@ def _missing_table_error(table: sa.Table, statements: str) -> OutboxSchemaError:
         "create it with metadata.create_all(engine) (with an async engine, in "
         "connection.run_sync), or with a migration "
         "(pragmatic_ddd_sqlalchemy.migrations.create_tables, alembic revision --autogenerate, or "
-        f"the statements from {statements}()){_WHEN_DEFINED.get(statements, '')}"
+        f"the statements from {statements}()). The table must be in the metadata first, so call "
+        f"create_all after {_WHEN_DEFINED.get(statements, _BY_APPLICATION)}"
     )
     error = OutboxSchemaError([f"table {table.fullname} does not exist: {fix}"])
     return error.with_fix(fix)

@@ -103,7 +103,8 @@ def outbox_table(
         sa.Column("created_at", instant(), nullable=False),
         sa.Column("sent_at", instant()),
         sa.Column("receipt", exact_text(MAX_RECEIPT_LENGTH)),
-        sa.UniqueConstraint("message_id", name=f"{name}_message_id"),
+        # Statements name the indexes, so conv() exempts them from naming conventions.
+        sa.UniqueConstraint("message_id", name=sa.schema.conv(f"{name}_message_id")),
         sa.CheckConstraint(_STATES, name=f"{name}_status"),
         schema=schema,
         info={DDL: OUTBOX_DDL},
@@ -361,7 +362,7 @@ def instant() -> sa.types.TypeEngine[dt.datetime]:
     return sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), *MYSQL)
 
 
-def _extend_alembic() -> None:
+def _extend_alembic(*_: object) -> None:
     """Register the autogenerate support, unless this process does not use Alembic."""
     if "alembic.operations" in sys.modules:
         importlib.import_module("pragmatic_ddd_sqlalchemy.autogenerate")
@@ -410,7 +411,7 @@ def _index_partially(table: sa.Table) -> None:
     ):
         predicate = sa.text(rows)
         sa.Index(
-            index_name(table, suffix),
+            sa.schema.conv(index_name(table, suffix)),
             *columns,
             postgresql_where=predicate,
             sqlite_where=predicate,
@@ -418,7 +419,8 @@ def _index_partially(table: sa.Table) -> None:
         ).ddl_if(callable_=_has_partial_indexes)
     ended = table.c.sent_at
     where = ended.is_not(None)
-    sa.Index(index_name(table, "ended"), ended, postgresql_where=where, sqlite_where=where)
+    name = sa.schema.conv(index_name(table, "ended"))
+    sa.Index(name, ended, postgresql_where=where, sqlite_where=where)
 
 
 def _has_partial_indexes(*_: object, dialect: sa.Dialect, **__: object) -> bool:
@@ -486,3 +488,6 @@ def create_statements(table: sa.Table, dialect_name: str) -> list[str]:
 
 metadata = sa.MetaData()
 outbox_message = outbox_table(metadata)
+
+# Alembic may be imported later. It reflects a table before it proposes to drop or change it.
+sa.event.listen(sa.Table, "column_reflect", _extend_alembic)
