@@ -13,7 +13,6 @@ from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_mod
 from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers, no_subscriber_error
 from pragmatic_ddd_app.wiring.arguments import checked_headers
 from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
 # A stored format: see ADR 0040.
 _TIMER_NAME = "job"  # a job replaces or cancels the timer with this name
@@ -74,8 +73,6 @@ def enqueue(
         recorder.write(outbox.encoding.encode_occurrence(job, now, aggregate_type=job.event_type))
     else:
         recorder.record(job.event_type, job.aggregate_id, job)
-    if isinstance(sync_session, OutboxSession):
-        sync_session.outbox_work.uncommitted_job = job.event_type
 
 
 def cancel_job(

@@ -1,7 +1,7 @@
 """Events of mapped objects that have no base class and no version."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import attrs
 import sqlalchemy as sa
@@ -16,6 +16,7 @@ from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd_app.wiring.arguments import checked_headers
 from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
 
 def record_event(
@@ -34,8 +35,8 @@ def record_event(
     Args:
         session: A session, which may be async or scoped, or a unit of work. No statement is sent
             before its commit, so there is nothing to await.
-        instance: An instance of a mapped class. An ``AggregateRoot`` in the session collects the
-            event, as with ``collect_event``.
+        instance: An instance of a mapped class. For an ``AggregateRoot`` in the session, the
+            event keeps its order among those from ``collect_event``, and gets their version.
         event: Its ``aggregate_id`` must be the object's ``id``. If the class has no such attribute,
             pass the primary key, or one part of a composite key.
         headers: Headers for this event, such as the one that a subscriber names in ``fair_by``.
@@ -63,6 +64,9 @@ def record_event(
     _restore_expired_key(instance, state)
     if isinstance(instance, AggregateRoot) and instance in sync_session:
         instance.collect_event(event)  # a recorded event would follow those that it collects later
+        stack = cast("OutboxSession", sync_session).outbox_work.stack
+        if stack is not None:
+            stack.note_recorded(state, event.event_id)
         return
     name = _aggregate_name(state.mapper)
     if any(value is None for value in state.mapper.primary_key_from_instance(instance)):

@@ -97,6 +97,7 @@ class CommandExecutor:
             try:
                 found = _resolve(aggregate, work)
             except DomainError as error:
+                work.rollback()
                 return DryRunResult(error)
             work.register(found, rule=rule, repository=repository, logic=logic)
             return work.try_commit()

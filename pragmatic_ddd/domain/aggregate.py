@@ -535,6 +535,11 @@ def _pending_of(aggregate: AggregateRoot) -> _Pending:
     return pending
 
 
+def pending_state(aggregate: AggregateRoot) -> _Pending:
+    """Return the aggregate's events and broken rules in an object that can outlive it."""
+    return _pending_of(aggregate)
+
+
 def add_pending(aggregate: AggregateRoot, item: PendingItem) -> None:
     """Append a checked item to the aggregate's pending events."""
     aggregate._before_collecting()  # noqa: SLF001

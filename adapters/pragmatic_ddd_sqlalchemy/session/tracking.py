@@ -2,8 +2,6 @@
 
 import contextlib
 import functools
-import logging
-import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Protocol, TypeGuard, TypeVar, cast
 from weakref import WeakKeyDictionary
@@ -28,13 +26,13 @@ from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange
+from pragmatic_ddd_sqlalchemy.session import unstored
 from pragmatic_ddd_sqlalchemy.session.children import has_children
 from pragmatic_ddd_sqlalchemy.session.commit_checks import note_collection
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
+from pragmatic_ddd_sqlalchemy.session.zope_transactions import join_zope_transaction
 
 T = TypeVar("T")
-
-_logger = logging.getLogger(__name__)
 
 NOT_ATTACHED = "no outbox is attached to this sessionmaker: call SqlAlchemyOutbox.attach() first"
 
@@ -79,7 +77,8 @@ class SessionWork:
             run immediately.
         started: The saga that a starting event has created, whose instance is recorded already.
         committed: The outbox rows of the latest commit, or ``None`` before the first.
-        uncommitted_job: The name of a job that the open transaction has enqueued.
+        may_have_unstored: Whether anything was raised since ``dismiss_unstored``.
+        zope_transaction: The transaction of zope.sqlalchemy that will look for events to commit.
     """
 
     attachment: Attachment
@@ -95,7 +94,8 @@ class SessionWork:
     deferred: list[Callable[[], None]] | None = None
     started: Saga | None = None
     committed: Sequence[StoredMessage] | None = None
-    uncommitted_job: str | None = None
+    may_have_unstored: bool = False
+    zope_transaction: object = None
 
     def adopt(self, session: Session) -> None:
         """Observe the aggregates that were in the session before it had an outbox."""
@@ -105,6 +105,7 @@ class SessionWork:
                 self.has_hooks |= has_hook(one)
                 if has_collected(one):
                     self.waiting[instance_state(one)] = one
+                    self._expect_commit(session)
 
     def begin(self, session: "OutboxSession", transaction: SessionTransaction) -> None:
         """Open a frame for an outermost transaction or a savepoint."""
@@ -131,7 +132,6 @@ class SessionWork:
         if stack.is_committed:
             self.committed = stack.stored
         self.stack = None
-        self.uncommitted_job = None
         self.versions_before = None
         self.versions_to_update.clear()
         self.synced.clear()
@@ -180,6 +180,7 @@ class SessionWork:
             self.has_hooks = True
         self._hold(aggregate)
         if has_collected(aggregate):
+            unstored.stop_watching(aggregate)
             self.pin(session, aggregate, mark=0)
 
     def pin(self, session: Session, aggregate: AggregateRoot, *, mark: int) -> None:
@@ -199,6 +200,10 @@ class SessionWork:
         if self.stack is not None:
             is_changed = _is_changed(state, cascade="expunge")
             self.stack.leave(state, is_changed=is_changed)
+            # Expunging a change discards it on purpose. An event alone looks as if it was flushed.
+            is_dropped = not is_changed and self.stack.write_of(state) is None
+            if is_dropped and self.may_have_unstored and has_collected(aggregate):
+                unstored.watch_detached(aggregate)
 
     def discard(self, aggregate: AggregateRoot, names: Iterable[str] | None) -> None:
         """Drop the events of changes that an expire or refresh is about to discard."""
@@ -226,11 +231,11 @@ class SessionWork:
             self.stack.discard(state)
 
     def become_new(self, aggregate: AggregateRoot) -> None:
-        """Stop tracking an aggregate that has become transient. It keeps all its events."""
+        """Stop tracking an aggregate that has become transient. It keeps its collected events."""
         state = instance_state(aggregate)
         self.waiting.pop(state, None)
         if self.stack is not None:
-            self.stack.unpin(state)
+            self.stack.release(state)
 
     def note_version_before(self, state: State, version: object) -> None:
         """Remember an aggregate's version before its first INSERT."""
@@ -257,6 +262,7 @@ class SessionWork:
         The original keeps them until they are stored, because the merge may have to be repeated.
         """
         stack = self._open_stack(session)
+        unstored.stop_watching(given)
         ready = given.triggered_events.mark()  # none is deferred
         carried = 0 if stack is None else stack.carried_from(given)
         if instance_state(merged).key is None and not merged.triggered_events:
@@ -268,6 +274,15 @@ class SessionWork:
         if stack is not None and len(ready) > carried:
             stack.top.carried[instance_state(given)] = given, len(ready)
 
+    def dismiss_unstored(self) -> None:
+        """Do not report what was raised so far: it is stored, reported or discarded on purpose."""
+        self.may_have_unstored = False
+
+    def _expect_commit(self, session: Session) -> None:
+        if not self.may_have_unstored:
+            self.may_have_unstored = True
+            unstored.watch_until_exit(cast("OutboxSession", session))
+
     def _hold(self, aggregate: AggregateRoot) -> None:
         if self.held is not None and has_children((state := instance_state(aggregate)).mapper):
             self.held[state] = aggregate
@@ -277,6 +292,8 @@ class SessionWork:
             # Begin as an attribute change would, unless SQLAlchemy forbids it in this state.
             with contextlib.suppress(InvalidRequestError):
                 session.begin()
+        self._expect_commit(session)
+        join_zope_transaction(session, self)
         stack = self.stack
         if stack is None or (stack.is_committed and len(stack.frames) == 1):
             return None
@@ -303,16 +320,32 @@ class OutboxSession(Session):
         return SessionWork(self.outbox_attachment)
 
     def close(self) -> None:
-        """Close the session, and warn of a job that was neither committed nor rolled back."""
-        work = vars(self).get("outbox_work")  # an unused session has none yet
-        job = None if work is None else work.uncommitted_job
-        if job is not None and sys.exception() is None:
-            _logger.warning(
-                "job %s was discarded, because its session was closed without a successful commit: "
-                "call commit() after enqueue(), or rollback() if the job must not run",
-                job,
-            )
+        """Close the session, and warn of events and jobs that were not committed or rolled back."""
+        self._report_close()
         super().close()
+
+    def reset(self) -> None:
+        """Reset the session, and warn as ``close`` does."""
+        self._report_close()
+        super().reset()
+
+    def invalidate(self) -> None:
+        """Close the session after an error, so without a warning."""
+        self.outbox_work.dismiss_unstored()
+        super().invalidate()
+
+    def __del__(self) -> None:
+        if inherited := getattr(super(), "__del__", None):
+            inherited()
+        work = vars(self).get("outbox_work")
+        if work is not None and work.may_have_unstored:
+            unstored.report_abandoned(self)
+
+    def _report_close(self) -> None:
+        work = vars(self).get("outbox_work")  # an unused session has none yet
+        if work is not None and work.may_have_unstored:
+            unstored.report_close(self)
+            work.dismiss_unstored()
 
     def expire(self, instance: object, attribute_names: Iterable[str] | None = None) -> None:
         """Expire an instance, and drop the events of its unflushed changes."""
@@ -397,6 +430,8 @@ def _collecting(aggregate: AggregateRoot) -> None:
     work = getattr(session, "outbox_work", None)
     if session is not None and isinstance(work, SessionWork):
         work.pin(session, aggregate, mark=len(aggregate.triggered_events))
+    elif instance_state(aggregate).detached:
+        unstored.watch_detached(aggregate)
     else:
         note_collection(aggregate)
 

@@ -1,0 +1,185 @@
+"""Detection of the events and jobs that a session never stores.
+
+They are reported when the session is closed, or else when it is garbage collected or the process
+exits. Another session can still save a detached aggregate, so its events are reported only when the
+aggregate itself is gone.
+
+Finalizers run in any thread. Nothing here may load an attribute or keep a session alive.
+"""
+
+import atexit
+import functools
+import sys
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
+
+from sqlalchemy.orm.attributes import instance_state
+
+from pragmatic_ddd.application.unstored_events import (
+    UNIT_OF_WORK_ENDED,
+    pending_names,
+    unstored_names,
+    warn_unstored,
+)
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.aggregate import pending_state
+from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.failures import is_failing
+
+if TYPE_CHECKING:
+    from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
+
+# A key in ``Session.info``. An application sets it on the session that it gives to a handler.
+OWNED_BY_HANDLER = "pragmatic_ddd.owned_by_handler"
+
+_WATCH = "pragmatic_ddd.unstored"  # a key in ``InstanceState.info``
+
+_ADVICE = "call commit() after the last event or job, or rollback() to discard them on purpose"
+_LISTENER_ADVICE = "an after_commit listener is too late for the commit, so use before_commit"
+_CLOSED = "the session was closed with no later commit"
+_ABANDONED = "the session was never closed, or was used after close(), and had no later commit"
+_DETACHED = (
+    "no commit included the aggregate afterwards: raise events while it is in a session, and call "
+    "commit() before you close the session or expunge the aggregate"
+)
+
+# Python does not promise to finalize the objects that are alive at exit.
+_watched: "WeakValueDictionary[int, OutboxSession | _DetachedEvents]" = WeakValueDictionary()
+
+
+def watch_until_exit(owner: "OutboxSession | _DetachedEvents") -> None:
+    """Report the owner's events when the process exits, if it still exists then."""
+    _register_exit_report()
+    _watched[id(owner)] = owner
+
+
+def report_close(session: "OutboxSession") -> None:
+    """Report what a session that is about to close has not stored."""
+    work = session.outbox_work
+    if not _is_reportable(session) or is_failing():
+        return
+    aggregates = _aggregates(work)
+    if not _names(work, aggregates):
+        return
+    lost = []
+    for aggregate in aggregates:
+        if _may_be_saved_elsewhere(work, aggregate):
+            watch_detached(aggregate)
+        else:
+            lost.append(aggregate)
+    warn_unstored(_names(work, lost), f"{_CLOSED}: {_advice(work)}")
+
+
+def report_abandoned(session: "OutboxSession") -> None:
+    """Report what a session that can no longer be used has not stored."""
+    work = session.outbox_work
+    if work.may_have_unstored and _is_reportable(session):
+        warn_unstored(_names(work, _aggregates(work)), f"{_ABANDONED}: {_advice(work)}")
+        work.dismiss_unstored()
+
+
+def report_unit_of_work(session: "OutboxSession", registered: Iterable[AggregateRoot]) -> None:
+    """Report what a unit of work loses by ending without a commit or a rollback."""
+    work = session.outbox_work
+    if _is_reportable(session):
+        aggregates = {id(aggregate): aggregate for aggregate in (*_aggregates(work), *registered)}
+        warn_unstored(_names(work, list(aggregates.values())), UNIT_OF_WORK_ENDED)
+
+
+def watch_detached(aggregate: AggregateRoot) -> None:
+    """Report the events that an aggregate outside a session still has at the end of its life."""
+    info = instance_state(aggregate).info
+    if info.get(_WATCH) is None:
+        info[_WATCH] = _DetachedEvents(aggregate)
+
+
+def stop_watching(aggregate: AggregateRoot) -> None:
+    """Undo ``watch_detached``, because a transaction now decides what happens to the events."""
+    try:
+        watch = instance_state(aggregate).info.pop(_WATCH, None)
+    except AttributeError:  # the class is not mapped
+        return
+    if watch is not None:
+        watch.is_dismissed = True
+
+
+class _DetachedEvents:
+    """Reports an aggregate's events when it is freed together with that aggregate.
+
+    ``weakref.finalize`` would leak the aggregate, because a deferred event refers to it.
+    """
+
+    def __init__(self, aggregate: AggregateRoot) -> None:
+        self.is_dismissed = False
+        self._pending = pending_state(aggregate)
+        self._aggregate_name = aggregate.aggregate_name
+        watch_until_exit(self)
+
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
+        """Become ``None`` in a copy of the aggregate. That copy may store the events instead."""
+        self.is_dismissed = True
+        return type(None), ()
+
+    def __del__(self) -> None:
+        self.report()
+
+    def report(self) -> None:
+        if not (self.is_dismissed or self._pending.broken_rules):
+            self.is_dismissed = True
+            warn_unstored(pending_names(self._pending.events, self._aggregate_name), _DETACHED)
+
+
+@functools.cache
+def _register_exit_report() -> None:
+    atexit.register(_report_at_exit)
+
+
+def _report_at_exit() -> None:
+    has_crashed = hasattr(sys, "last_value")  # set by an unhandled exception
+    for reference in _watched.valuerefs():  # a snapshot, because daemon threads are still running
+        owner = reference()
+        if isinstance(owner, _DetachedEvents):
+            owner.is_dismissed |= has_crashed
+            owner.report()
+        elif owner is not None:
+            if not has_crashed:
+                report_abandoned(owner)
+            owner.outbox_work.dismiss_unstored()
+
+
+def _is_reportable(session: "OutboxSession") -> bool:
+    work = session.outbox_work
+    if session.info.get(HANDLES_EVENTS):
+        return False
+    if OWNED_BY_HANDLER in session.info and work.committed is None:
+        return False  # the library has abandoned the attempt, and reports that itself
+    stack = work.stack
+    # A failed flush has rolled the transaction back, and raised its error.
+    return stack is None or stack.frames[0].transaction.is_active
+
+
+def _aggregates(work: "SessionWork") -> list[AggregateRoot]:
+    pins = () if work.stack is None else work.stack.pins.values()
+    return [*work.waiting.values(), *(pin.aggregate for pin in pins)]
+
+
+def _names(work: "SessionWork", aggregates: list[AggregateRoot]) -> list[str]:
+    frames = () if work.stack is None else work.stack.frames
+    records = [record for frame in frames for record in frame.records]
+    return unstored_names(aggregates, [*work.waiting_records, *records])
+
+
+def _advice(work: "SessionWork") -> str:
+    if work.committed is None:
+        return _ADVICE
+    return f"{_ADVICE}; {_LISTENER_ADVICE}"
+
+
+def _may_be_saved_elsewhere(work: "SessionWork", aggregate: AggregateRoot) -> bool:
+    """Return whether the session has only loaded the aggregate, which then keeps its events."""
+    state = instance_state(aggregate)
+    stack = work.stack
+    if stack is None or work.committed is not None or not state.persistent:
+        return False
+    return stack.write_of(state) is None and not stack.recorded_ids(state)
