@@ -120,6 +120,9 @@ class TimerLoop:
 
     def _report_firing_error(self, error: BaseException) -> dt.timedelta:
         self._failing_since = self._failing_since or time.monotonic()
+        if self._scans is not None:
+            # After a failover, an event that the scan saw as finished may be unfinished again.
+            self._scans.discard()
         self._report_error(error)
         return _FIRING_RETRY_DELAY
 
@@ -240,6 +243,11 @@ class _PacedScans:
     _seconds_used: float = 0.0
     _result: UnfinishedEvents | None = None
     _repeat_at: float = 0.0
+
+    def discard(self) -> None:
+        """Make the next call of ``latest`` begin a new scan."""
+        self._running = None
+        self._repeat_at = 0.0
 
     def latest(self) -> UnfinishedEvents | None:
         """Return a recent result, or ``None`` if the scan needs another call."""

@@ -6,6 +6,7 @@ import threading
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_app.runtime import catching_up, timer_loop
@@ -202,6 +203,33 @@ def test_a_scan_does_not_serve_a_timeout_that_became_due_later(app, database):
     with app.engine.begin() as connection:
         assert not timers.fire(connection, TimerKind.TIMEOUT, earlier_scan)
         assert timers.fire(connection, TimerKind.TIMEOUT).fired
+
+
+def test_a_scan_from_before_a_failover_releases_no_timeout(app, database, monkeypatch):
+    monkeypatch.setattr(timer_loop, "_SCAN_REST", 1_000_000)  # as with a large backlog
+    monkeypatch.setattr(timer_loop, "_FIRING_RETRY_DELAY", dt.timedelta(milliseconds=10))
+    latest = timer_loop._PacedScans.latest
+    has_failed_over = threading.Event()
+
+    def scan_and_fail_over(scans):
+        result = latest(scans)
+        if result is None or has_failed_over.is_set():
+            return result
+        change(database, TABLES.deliveries, is_payment, status="FAILED")
+        has_failed_over.set()
+        raise OutboxStoreError("the primary is gone")
+
+    with app:
+        begin(app, "k")
+        payment = send(app, Moved, "fail")
+        idle(app)
+        is_payment = TABLES.deliveries.c.message_id == str(payment.event_id)
+        change(database, TABLES.deliveries, is_payment, status="DONE")  # on the primary alone
+        monkeypatch.setattr(timer_loop._PacedScans, "latest", scan_and_fail_over)
+        reach_timeouts(app, database)
+
+    assert has_failed_over.is_set()
+    assert logs(database) == {"k": "later"}
 
 
 def test_after_a_database_outage_timeouts_wait_for_the_outbox(new_engine, database):
