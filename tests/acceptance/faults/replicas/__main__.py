@@ -3,8 +3,9 @@
 import sys
 
 from tests.acceptance.faults.durable.command_line import main
+from tests.acceptance.faults.durable.part import LOCAL
 from tests.acceptance.faults.replicas.part import run_failovers
 from tests.acceptance.faults.replicas.scenarios import SCENARIOS
 
 if __name__ == "__main__":
-    sys.exit(main("replicas", run_failovers, SCENARIOS, ["rocketmq"]))
+    sys.exit(main("replicas", run_failovers, SCENARIOS, ["rocketmq", LOCAL]))

@@ -6,21 +6,28 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from tests.acceptance.faults.durable.part import Case, run_in_processes
+from tests.acceptance.faults.durable.part import LOCAL, Case, run_in_processes
 from tests.acceptance.faults.replicas.scenarios import SCENARIOS
 from tests.acceptance.faults.replicas.verdict import VIOLATIONS
 
-_CASES = (
+_QUICK_CASES = (
     Case("kill_master", "mariadb", "sync", "rocketmq"),
     Case("promote", "postgresql", "sync", "rocketmq"),
+    Case("promote_one_process", "postgresql", "sync", LOCAL),
+    Case("promote_with_worker", "mariadb", "sync", LOCAL),
+)
+_CASES = (
+    *_QUICK_CASES,
     Case("freeze_master", "postgresql", "async", "rocketmq"),
     Case("promote", "mariadb", "sync", "rocketmq"),
+    Case("promote_with_worker", "postgresql", "sync", LOCAL),
+    Case("promote_one_process", "mariadb", "sync", LOCAL),
 )
 
 
 def failover_cases(*, quick: bool) -> Sequence[Case]:
-    """Return all runs or, if ``quick``, one failover of a broker and one of a database."""
-    return _CASES[:2] if quick else _CASES
+    """Return all runs or, if ``quick``, two with a broker and two without."""
+    return _QUICK_CASES if quick else _CASES
 
 
 def run_failovers(cases: Sequence[Case], folder: Path, *, concurrency: int = 1) -> dict[str, Any]:

@@ -8,20 +8,21 @@ from pathlib import Path
 from typing import Any
 
 from tests.acceptance.brokers.catalogue import broker
-from tests.acceptance.faults.durable.part import Case
-from tests.acceptance.faults.replicas.run import Run
+from tests.acceptance.faults.durable.part import LOCAL, Case
+from tests.acceptance.faults.replicas.broker_run import BrokerRun
+from tests.acceptance.faults.replicas.local_run import LocalRun
+from tests.acceptance.faults.replicas.local_service import LocalService
 from tests.acceptance.faults.replicas.service import Service
 from tests.databases import own_database
 from tests.services import service as servers
-from tests.services.mariadb_replica import replicated_mariadb
-from tests.services.postgresql_standby import replicated_postgresql
+from tests.services.mariadb_replica import ReplicatedMariaDb, replicated_mariadb
+from tests.services.postgresql_standby import ReplicatedPostgreSql, replicated_postgresql
 from tests.services.rocketmq_controller import ReplicatedRocketMq, replicated_rocketmq
 
 Scenario = Callable[[Case, Path, ExitStack], dict[str, Any]]
 
 # The library terminates a session whose commit has waited for 15 s. Its retries need time too.
 _CUT_OFF_SECONDS = 45
-_REPLICATED_DATABASES = {"postgresql": replicated_postgresql, "mariadb": replicated_mariadb}
 
 
 def kill_master(case: Case, folder: Path, stack: ExitStack) -> dict[str, Any]:
@@ -47,9 +48,7 @@ def freeze_master(case: Case, folder: Path, stack: ExitStack) -> dict[str, Any]:
 
 def promote(case: Case, folder: Path, stack: ExitStack) -> dict[str, Any]:
     """Cut the primary database off from its replica, then kill it and promote the replica."""
-    if case.database not in _REPLICATED_DATABASES:
-        raise ValueError(f"expected postgresql or mariadb, got {case.database}")
-    database = stack.enter_context(_REPLICATED_DATABASES[case.database](folder))
+    database = _start_replicated_database(case, folder, stack)
     run = _create_run(case, folder, stack, database.url, broker(case.broker).url)
     run.start()
     database.cut_off()
@@ -59,14 +58,53 @@ def promote(case: Case, folder: Path, stack: ExitStack) -> dict[str, Any]:
     return run.finish()
 
 
+def promote_one_process(case: Case, folder: Path, stack: ExitStack) -> dict[str, Any]:
+    """Like ``promote``, but without a broker. One process commits and handles everything."""
+    return _promote_without_broker(case, folder, stack, has_worker=False)
+
+
+def promote_with_worker(case: Case, folder: Path, stack: ExitStack) -> dict[str, Any]:
+    """Like ``promote``, but without a broker. One process commits, and another is the worker."""
+    return _promote_without_broker(case, folder, stack, has_worker=True)
+
+
 SCENARIOS: dict[str, Scenario] = {
-    scenario.__name__: scenario for scenario in (kill_master, freeze_master, promote)
+    scenario.__name__: scenario
+    for scenario in (kill_master, freeze_master, promote, promote_one_process, promote_with_worker)
 }
+
+
+def _promote_without_broker(
+    case: Case, folder: Path, stack: ExitStack, *, has_worker: bool
+) -> dict[str, Any]:
+    if (case.style, case.broker) != ("sync", LOCAL):
+        raise ValueError(f"expected a run that ends in sync-{LOCAL}, got {case}")
+    database = _start_replicated_database(case, folder, stack)
+    service = LocalService(database_url=database.url, folder=folder, cut_off=database.cut_off)
+    run = LocalRun(service, has_worker=has_worker)
+    stack.callback(run.close)
+    run.prepare()
+    run.start()
+    run.cut_off_after_a_commit()
+    time.sleep(_CUT_OFF_SECONDS)
+    database.fail_over()
+    run.wait_for_recovery()
+    return run.finish()
+
+
+def _start_replicated_database(
+    case: Case, folder: Path, stack: ExitStack
+) -> ReplicatedPostgreSql | ReplicatedMariaDb:
+    if case.database == "postgresql":
+        return stack.enter_context(replicated_postgresql(folder))
+    if case.database == "mariadb":
+        return stack.enter_context(replicated_mariadb(folder))
+    raise ValueError(f"expected postgresql or mariadb, got {case.database}")
 
 
 def _start_on_replicated_broker(
     case: Case, folder: Path, stack: ExitStack
-) -> tuple[Run, ReplicatedRocketMq, servers.Service]:
+) -> tuple[BrokerRun, ReplicatedRocketMq, servers.Service]:
     cluster = stack.enter_context(replicated_rocketmq(folder))
     database_url = stack.enter_context(own_database(case.database, folder))
     run = _create_run(case, folder, stack, database_url, cluster.url)
@@ -79,14 +117,16 @@ def _start_on_replicated_broker(
 
 def _create_run(
     case: Case, folder: Path, stack: ExitStack, database_url: str, broker_url: str
-) -> Run:
+) -> BrokerRun:
+    if case.broker == LOCAL:
+        raise ValueError(f"expected a broker for {case.scenario}, got {LOCAL}")
     service = Service(
         database_url=database_url,
         broker_url=broker_url,
         topic=f"replicas-{secrets.token_hex(6)}",
         is_async=case.style == "async",
     )
-    run = Run(service, folder)
+    run = BrokerRun(service, folder)
     stack.callback(run.close)
     run.prepare()
     return run

@@ -59,6 +59,7 @@ JOURNAL = sa.Table(
     sa.Column("step", sa.Integer, nullable=False),
     sa.Column("raised_at", sa.Double, nullable=False),
     sa.Column("handled_at", sa.Double, nullable=False),
+    sa.Column("stream", sa.String(200), nullable=False, default=""),
 )
 
 

@@ -10,13 +10,17 @@ VIOLATIONS = ("lost", "applied_twice", "overtaken", "phantoms")
 
 
 class Entry(NamedTuple):
-    """An event that the handler has applied. Its times are readings of the monotonic clock."""
+    """An event that the handler has applied. Its times are readings of the monotonic clock.
+
+    An order's steps must ascend within each ``stream``.
+    """
 
     event_id: str
     order_id: int
     step: int
     raised_at: float
     handled_at: float
+    stream: str = ""
 
 
 def judge(journal: Sequence[Entry], *, confirmed: set[str], stored: set[str]) -> dict[str, float]:
@@ -25,12 +29,12 @@ def judge(journal: Sequence[Entry], *, confirmed: set[str], stored: set[str]) ->
     Args:
         journal: In the order of insertion.
         confirmed: The ids of the events whose commit returned to a writer.
-        stored: The ids in the outboxes at the end. A commit with an unknown outcome may add some.
+        stored: The ids in the databases at the end. A commit with an unknown outcome may add some.
     """
     counts = tally(
         Arrival(
             event_id=entry.event_id,
-            aggregate_id=str(entry.order_id),
+            aggregate_id=f"{entry.stream} {entry.order_id}",
             version=entry.step,
             index=0,
             kind="",

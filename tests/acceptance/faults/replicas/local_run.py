@@ -1,0 +1,53 @@
+"""A run without a broker: one process with all roles, or a writer and a separate worker."""
+
+import functools
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from tests.acceptance.faults.replicas.local_service import (
+    CUT_OFF_DONE,
+    CUT_OFF_REQUESTED,
+    EXPECTED,
+    ORDERS,
+    STOP_DONE,
+    STOP_REQUESTED,
+    LocalService,
+)
+from tests.acceptance.faults.replicas.run import Run
+from tests.acceptance.faults.replicas.service import Base, Order
+
+_EVENTS = 480  # including jobs and timers
+
+
+class LocalRun(Run):
+    def __init__(self, service: LocalService, *, has_worker: bool) -> None:
+        super().__init__(service.database_url, service.folder, events=_EVENTS, orders=len(ORDERS))
+        self._service = service
+        self._has_worker = has_worker
+
+    def prepare(self) -> None:
+        """Create the tables and the orders."""
+        Base.metadata.create_all(self.engine)
+        with orm.Session(self.engine) as session, session.begin():
+            session.add_all(Order(id=order_id) for order_id in ORDERS)
+
+    def cut_off_after_a_commit(self) -> None:
+        """Make the writer disconnect the replica before it publishes its next commit's events."""
+        (self.folder / CUT_OFF_REQUESTED).touch()
+        self.wait((self.folder / CUT_OFF_DONE).exists, "the writer to cut the replica off")
+
+    def _start_processes(self) -> None:
+        if self._has_worker:
+            self._workers.append(self.start_program(self._service.work))
+        roles = "write" if self._has_worker else "write,relay,consume"
+        write = functools.partial(self._service.write, roles, self._confirmed_file)
+        # It ends with the workers, because it may be the only one.
+        self._workers.append(self.fork(write))
+
+    def _stop_writing(self) -> None:
+        (self.folder / STOP_REQUESTED).touch()
+        self.wait((self.folder / STOP_DONE).exists, "the writer's last commit")
+
+    def _stored(self) -> set[str]:
+        return {label for (label,) in self.rows(sa.select(EXPECTED.c.label))}
