@@ -197,6 +197,7 @@ class Transactions:
     table: sa.Table
     has_writing_ctes: bool = False  # such statements would read the database's clock
     uses_mysql_statements: bool = False  # so would these
+    locks_database: bool = False  # reads and writes use the same transaction
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:
         engine = self.rows.outbox_store.engine

@@ -4,13 +4,14 @@ import logging
 import random
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import TypeVar
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
+from pragmatic_ddd.application.deferral import DeferredError, is_deferrable
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections import mysql_sessions
@@ -18,6 +19,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     READ_ONLY,
     check_engine,
     displayed_url,
+    has_single_connection,
     is_autocommit,
     reads_only,
 )
@@ -28,6 +30,11 @@ from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, lim
 from pragmatic_ddd_sqlalchemy.connections.local_settings import relies_on_transactions
 from pragmatic_ddd_sqlalchemy.connections.mysql_sessions import MySqlSession
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
+from pragmatic_ddd_sqlalchemy.connections.sqlite_maintenance import (
+    WriteAttemptedError,
+    lock_if_free,
+    stopping_at_first_write,
+)
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
@@ -37,6 +44,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_commit_outcome_unknown,
     is_conflict,
     is_read_only,
+    is_sqlite_locked,
     server_code,
     translated,
     unknown_outcome,
@@ -217,8 +225,11 @@ class StoreTransactions:
         Raises:
             OutboxStoreError: The last attempt failed. Nothing was changed, unless the connection
                 was lost during the commit.
+            DeferredError: The work is deferrable, and the SQLite file is in use.
         """
         with translated(table=self.table):
+            if is_deferrable() and self._shares_file_lock:
+                return self._write_or_defer(work)
             for attempt in range(1, _MAX_ATTEMPTS):
                 try:
                     return self._once(work, is_write=True)
@@ -290,6 +301,33 @@ class StoreTransactions:
         """
         with translated(table=self.table):
             return self._once(work, is_write=False)
+
+    @property
+    def _shares_file_lock(self) -> bool:
+        return not (self.dialect.has_concurrent_writers or has_single_connection(self.engine))
+
+    def _write_or_defer(self, work: Callable[[sa.Connection], T]) -> T:
+        """Run maintenance on SQLite; see ``connections.sqlite_maintenance``."""
+
+        def unlocked(connection: sa.Connection) -> T:
+            with stopping_at_first_write(connection):
+                return work(connection)
+
+        def locked(connection: sa.Connection) -> T:
+            lock_if_free(connection)
+            return work(connection)
+
+        try:
+            with suppress(WriteAttemptedError):
+                return self._once(unlocked, is_write=False)
+            return self._once(locked, is_write=False)  # a write would begin by waiting for the lock
+        except DBAPIError as error:
+            if not is_sqlite_locked(error):
+                raise
+            raise DeferredError(
+                "other transactions keep the SQLite database locked: end them sooner, or let "
+                "readers work concurrently with writers by using WAL mode"
+            ) from error
 
     def _once(self, work: Callable[[sa.Connection], T], *, is_write: bool) -> T:
         def transaction(engine: sa.Engine) -> T:

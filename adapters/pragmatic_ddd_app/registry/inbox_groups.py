@@ -9,6 +9,7 @@ from typing import Any, Self
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.inbox import CachedInbox, OnceSubscriber
 from pragmatic_ddd.application.inbox.namespaces import stored_name
@@ -192,7 +193,7 @@ class InboxGroupMonitor:
     def __attrs_post_init__(self) -> None:
         self._jobs = {
             use: Job(
-                functools.partial(self._refresh, use),
+                deferrable(functools.partial(self._refresh, use)),
                 functools.partial(self._report_error, use),
                 first_delay=REFRESH_INTERVAL,
             )
@@ -216,9 +217,10 @@ class InboxGroupMonitor:
         self._runner.shutdown(_SHUTDOWN_TIMEOUT)
 
     def _refresh_all(self) -> None:
-        for job in self._jobs.values():
+        """Refresh at the start or the end, where it cannot be deferred."""
+        for use, job in self._jobs.items():
             job.schedule(dt.timedelta())
-            job.run_if_due()
+            job.run_if_due(functools.partial(self._refresh, use))
 
     def _refresh(self, use: InboxUse) -> dt.timedelta:
         use.run(functools.partial(self._check, use), self.limited_store.update_inbox)

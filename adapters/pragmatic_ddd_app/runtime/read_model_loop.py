@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
 from pragmatic_ddd.errors import ClaimLostError, PragmaticError
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
@@ -63,7 +64,10 @@ class ReadModelLoop:
     def __attrs_post_init__(self) -> None:
         self._load_job = Job(self._load_requested, self._report_error)
         self._loading = PeriodicRunner("read-model-loader", [self._load_job])
-        jobs = [Job(self._poll, self._report_error), Job(self._renew, self._report_error)]
+        jobs = [
+            Job(deferrable(self._poll), self._report_error),
+            Job(self._renew, self._report_error),
+        ]
         self._watching = PeriodicRunner("read-model-monitor", jobs)
 
     def start(self) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.health import ComponentHealth
@@ -84,7 +85,7 @@ class TimerLoop:
         jobs = [
             self._firing_job,
             Job(self._measure, self._report_error),
-            Job(self.purge.step, self._report_error),
+            Job(deferrable(self.purge.step), self._report_error),
             *other_jobs,
         ]
         self._runner = PeriodicRunner("durable-timers", jobs)

@@ -10,6 +10,7 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import check_type, of_type, one_of
 from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.inbox.namespaces import check_namespace
 from pragmatic_ddd.application.periodic import PURGE_INTERVAL, Job, PeriodicRunner, Purge
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
@@ -84,7 +85,8 @@ class InboxPurge:
 
     def __attrs_post_init__(self) -> None:
         self.purge = Purge(self._delete_batch)
-        self._runner = PeriodicRunner("inbox-purge", [Job(self.purge.step, self._report_error)])
+        job = Job(deferrable(self.purge.step), self._report_error)
+        self._runner = PeriodicRunner("inbox-purge", [job])
 
     def start(self) -> None:
         """Purge now, and then once a minute."""

@@ -143,6 +143,18 @@ class Claimer:
                 claims[request.subscriber] = self._claim_unless_paused(connection, group, request)
         return claims
 
+    def find_idle(
+        self, connection: sa.Connection, group: Group, requests: Sequence[ClaimRequest]
+    ) -> dict[str, Claim]:
+        """Return the empty claims of the subscribers that have nothing to do. It only reads."""
+        plain = [request for request in requests if not request.latest_only]
+        claims = self._idle_subscribers(connection, group, plain) if len(plain) > 1 else {}
+        for request in requests:
+            name = request.subscriber
+            if name not in claims and (claim := self._claim_if_idle(connection, group, request)):
+                claims[name] = claim
+        return claims
+
     def has_work(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
         """Return whether a subscriber has a claimed queue, or could claim one."""
         is_active = group.is_active(request.subscriber)
@@ -169,15 +181,26 @@ class Claimer:
             if group.is_active(subscriber) and (due_at is None or utc(due_at) > group.now)
         }
 
+    def _claim_if_idle(
+        self, connection: sa.Connection, group: Group, request: ClaimRequest
+    ) -> Claim | None:
+        if (paused := _claim_if_paused(group, request.subscriber)) is not None:
+            return paused
+        if self._superseder.has_work(connection, group, request):
+            return None
+        due_at = self._query(connection, _NEXT_DUE, group, request).scalar()
+        if due_at is not None and utc(due_at) <= group.now:
+            return None
+        next_in = None if due_at is None else utc(due_at) - group.now
+        return Claim(next_in=next_in, is_paused=not group.is_active(request.subscriber))
+
     def _claim_unless_paused(
         self, connection: sa.Connection, group: Group, request: ClaimRequest
     ) -> Claim:
-        if group.is_paused(request.subscriber):
-            return Claim(is_paused=True)
-        if (probe_at := group.probe_at(request.subscriber)) is None:
+        if (paused := _claim_if_paused(group, request.subscriber)) is not None:
+            return paused
+        if group.probe_at(request.subscriber) is None:
             return self._claim(connection, group, request)
-        if probe_at > group.now:
-            return Claim(is_paused=True, next_in=probe_at - group.now)
         claim = self._claim(connection, group, attrs.evolve(request, limit=1))
         for queue in claim.queues:
             queue.is_probe = self._subscriptions.take_probe(
@@ -431,6 +454,16 @@ class Claimer:
             **names,
         }
         return query.on(connection).execute(connection, parameters)
+
+
+def _claim_if_paused(group: Group, subscriber: str) -> Claim | None:
+    """Return the empty claim of a subscriber that is paused, and not due for a probe."""
+    if group.is_paused(subscriber):
+        return Claim(is_paused=True)
+    probe_at = group.probe_at(subscriber)
+    if probe_at is not None and probe_at > group.now:
+        return Claim(is_paused=True, next_in=probe_at - group.now)
+    return None
 
 
 def _shares(queues: Sequence[QueueRow], request: ClaimRequest) -> list[QueueRow]:

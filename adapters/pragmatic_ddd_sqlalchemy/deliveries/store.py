@@ -168,6 +168,10 @@ class SqlAlchemyDeliveryStore:
                 ]
                 if self._statements is not None and plain:
                     claims, unreadable = self._claim_in_one_statement(self._statements, plain)
+                elif self._transactions.locks_database:
+                    claims = self._read(
+                        functools.partial(self._claimer.find_idle, requests=requests)
+                    )
                 if others := [request for request in requests if request.subscriber not in claims]:
                     claims |= self._claim_in_transaction(others, unreadable)
         except OutboxStoreError:

@@ -21,11 +21,20 @@ _OR_NOTHING = "ON CONFLICT (subscriber, message_id) DO NOTHING"
 
 # On MySQL and MariaDB, rows are found without locks and then deleted by key. A range DELETE would
 # wait for a running handler's row, and meanwhile block the inserts of other handlers.
-_OLDEST = """
+# On SQLite, even a DELETE that finds nothing would need the write lock.
+_OLDEST = {
+    "mysql": """
 SELECT subscriber, message_id FROM {table} AS h
 WHERE {scope} AND handled_at <= {now} - INTERVAL :older_than SECOND
 ORDER BY handled_at LIMIT :limit
-"""
+""",
+    "sqlite": """
+SELECT h.rowid FROM {table} AS h
+WHERE {scope} AND h.handled_at
+    <= strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', -:older_than)) || '000'
+ORDER BY h.handled_at LIMIT :limit
+""",
+}
 
 _PURGE = {
     # Not WHERE … IN (SELECT … LIMIT): a plan may run that once for each row, and delete more.
@@ -47,12 +56,9 @@ STRAIGHT_JOIN {table} AS h FORCE INDEX (PRIMARY)
 WHERE h.handled_at <= {now} - INTERVAL :older_than SECOND
 """,
     "sqlite": """
-DELETE FROM {table} WHERE rowid IN (
-    SELECT h.rowid FROM {table} AS h
-    WHERE {scope} AND h.handled_at
-        <= strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', -:older_than)) || '000'
-    ORDER BY h.handled_at LIMIT :limit
-)
+DELETE FROM {table} WHERE rowid IN (SELECT json_extract(value, '$[0]') FROM json_each(:batch))
+AND handled_at
+    <= strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', -:older_than)) || '000'
 """,
 }
 
@@ -82,7 +88,7 @@ class InboxSql:
 
     @_oldest.default
     def _make_oldest(self) -> TableSql:
-        return TableSql(self.table, {"mysql": _OLDEST}, {"scope": self._scope})
+        return TableSql(self.table, _OLDEST, {"scope": self._scope})
 
     @_purge.default
     def _make_purge(self) -> TableSql:

@@ -52,6 +52,10 @@ class ITransactions(IWriteTransactions, Protocol):
     """All that a delivery store needs; see ``DeliveryTransactions``."""
 
     @property
+    def locks_database(self) -> bool:
+        """Whether ``write`` locks the whole database, so that a poll should read first."""
+
+    @property
     def has_writing_ctes(self) -> bool:
         """Whether one statement may change several tables."""
 
@@ -72,6 +76,7 @@ class DeliveryTransactions:
 
     def __init__(self, engine: sa.Engine, tables: DurableTables, lease: dt.timedelta) -> None:
         dialect = outbox_dialect(outbox_message, engine.dialect)
+        self.locks_database = not dialect.has_concurrent_writers
         self.has_writing_ctes = engine.dialect.name == "postgresql"
         self._timeout = _timeout(lease)
         self._idle_seconds = _idle_seconds(lease)

@@ -100,7 +100,7 @@ class Claimer:
         were attempted before. Rows with ``confirmed_token`` count as SENT, because their results
         are being recorded.
         """
-        if self._is_idle():
+        if self._is_idle(confirmed_token or NO_TOKEN):
             return []
         confirmed, has_locked = confirmed_token or NO_TOKEN, False
 
@@ -174,10 +174,18 @@ class Claimer:
             raise
         return [claimed] if count else []
 
-    def _is_idle(self) -> bool:
+    def _is_idle(self, confirmed: str) -> bool:
         """Return whether one statement has shown that a claim would find nothing."""
         find_due = self.dialect.find_due
         transactions = self.transactions
+        if not self.dialect.has_concurrent_writers and not self._in_doubt:
+            # Even an empty claim would lock the whole database. The query alone locks nothing.
+            claimable = self.dialect.statements.lock_due
+            parameters = {"limit": 1, "confirmed": confirmed}
+            with self.outages.watching():
+                return not transactions.read(
+                    lambda connection: claimable.execute(connection, parameters).all()
+                )
         if self._expects_rows or self._in_doubt or not (find_due and transactions.can_autocommit):
             return False
         with self.outages.watching():

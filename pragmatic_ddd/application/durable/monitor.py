@@ -10,6 +10,7 @@ from typing import Final, Protocol
 import attrs
 
 from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.durable.processing import Item
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.health import ComponentHealth
@@ -81,8 +82,8 @@ class DeliveryMonitor:
         jobs = [
             Job(self._report_stalls, self._report_error),
             Job(self._measure, self._report_error),
-            Job(self.purge.step, self._report_error),
-            Job(self._heartbeat, self._report_error, first_delay=HEARTBEAT_INTERVAL),
+            Job(deferrable(self.purge.step), self._report_error),
+            Job(deferrable(self._heartbeat), self._report_error, first_delay=HEARTBEAT_INTERVAL),
         ]
         if offers(store := self.store, IRequeuesOrphans):
             jobs.append(Job(lambda: store.requeue_orphans(self.scheduler.wake), self._report_error))

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import attrs
 from attrs import validators
 
+from pragmatic_ddd.application.deferral import Deferral, deferrable
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Job
 from pragmatic_ddd.errors import PragmaticError
@@ -63,11 +64,12 @@ class OutboxMaintenance:
     monotonic: Callable[[], float] = time.monotonic
     _full_rounds: int = attrs.field(default=0, init=False)
     _has_more_to_reschedule: bool = attrs.field(default=False, init=False)
+    _purge_deferral: Deferral = attrs.field(factory=Deferral, init=False)
     _jobs: dict[str, Job] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         work: dict[str, Callable[[], dt.timedelta]] = {
-            _RESCHEDULING: self._reschedule,
+            _RESCHEDULING: deferrable(self._reschedule),
             _PURGE: self._purge,
             _MEASURING: self._measure,
         }
@@ -81,7 +83,8 @@ class OutboxMaintenance:
         self._full_rounds = self._full_rounds + 1 if round_was_full else 0
         if self._full_rounds % _RESCHEDULE_EVERY_FULL_ROUNDS == 0 or self._has_more_to_reschedule:
             self._jobs[_RESCHEDULING].run_if_due()
-        self._jobs[_PURGE].run_if_due(lambda: self._purge(claimed * _PURGED_PER_CLAIMED))
+        purge = functools.partial(self._purge, claimed * _PURGED_PER_CLAIMED)
+        self._jobs[_PURGE].run_if_due(lambda: self._purge_deferral.run(purge))
         self._jobs[_MEASURING].run_if_due()
 
     def catch_up(self, *, stopped: Callable[[], bool]) -> None:
