@@ -24,7 +24,9 @@ from pragmatic_ddd.ports.unit_of_work import DryRunResult
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 
-@attrs.frozen
+# Not frozen, so that a subclass can keep dependencies. Without a hook on assignment, a subclass can
+# still be frozen. Released programs may compare and hash services.
+@attrs.define(unsafe_hash=True, on_setattr=attrs.setters.NO_OP)
 class ApplicationService:
     """Executes commands on new aggregates and on aggregates loaded by id.
 

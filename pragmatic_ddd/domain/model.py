@@ -10,14 +10,22 @@ detected by attribute names, without importing SQLAlchemy or pydantic.
 import contextlib
 import functools
 import inspect
+import logging
 import sys
 import warnings
 from collections.abc import Callable, Collection
-from typing import Any, ClassVar, cast, dataclass_transform
+from typing import TYPE_CHECKING, Any, ClassVar, Self, cast, dataclass_transform
 
 import attrs
 
-from pragmatic_ddd.domain.annotations import annotations_of
+from pragmatic_ddd.domain.annotations import annotations_of, signature_of
+from pragmatic_ddd.domain.constructors import (
+    convert_dataclass_fields,
+    define_entity,
+    has_uncalled_post_init,
+)
+
+_logger = logging.getLogger(__name__)
 
 ORM_STATE = "_sa_instance_state"  # the attribute in which SQLAlchemy keeps an InstanceState
 
@@ -46,12 +54,15 @@ class MutableModel:
             )
         super().__init_subclass__()
         if not is_declarative:
-            options: dict[str, Any] = {} if init is None else {"init": init}
-            attrs.define(slots=False, eq=False, kw_only=True, **options)(cls)
+            define_entity(cls, init=init)
         elif not _is_processed(cls):
             type.__setattr__(cls, _ATTRS_FIELDS, _InheritedFields())
         if "__repr__" in vars(cls):
             type.__setattr__(cls, "__repr__", safe_when_unloaded(vars(cls)["__repr__"]))
+
+    def __dir__(self) -> list[str]:
+        # A declarative class hides the marker that it inherits; see _InheritedFields.
+        return [name for name in super().__dir__() if name != _ATTRS_FIELDS or hasattr(self, name)]
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(attrs.field,))
@@ -60,7 +71,36 @@ class FrozenModel:
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
+        convert_dataclass_fields(cls)
         attrs.frozen(slots=False, kw_only=True)(cls)
+        # Calling it could make the stored events of a released program unreadable.
+        if "__post_init__" in vars(cls) and has_uncalled_post_init(cls):
+            _logger.warning(
+                "%s.__post_init__ is never called: rename it to __attrs_post_init__",
+                cls.__qualname__,
+            )
+
+    if not TYPE_CHECKING:  # type checkers should see only __init__
+
+        def __new__(cls, /, *args: object, **_: object) -> Self:
+            """Reject positional arguments clearly. ``__init__`` keeps its signature."""
+            if args:
+                _check_positional(cls, len(args))
+            return super().__new__(cls)
+
+
+def _check_positional(cls: type[Any], count: int) -> None:
+    """Replace Python's message, which counts ``self`` and does not mention keywords."""
+    _, *parameters = signature_of(cls.__init__).parameters.values()
+    if any(parameter.kind is not parameter.KEYWORD_ONLY for parameter in parameters):
+        return
+    required = [parameter.name for parameter in parameters if parameter.default is parameter.empty]
+    own = [field.alias for field in attrs.fields(cls) if field.init and not field.inherited]
+    example = ", ".join(f"{name}=..." for name in dict.fromkeys([*required, *own]))
+    raise TypeError(
+        f"{cls.__name__} takes only keyword arguments, got {count} positional: "
+        f"write {cls.__name__}({example})"
+    )
 
 
 def safe_when_unloaded(describe: Callable[[Any], str]) -> Callable[[Any], str]:

@@ -11,7 +11,8 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.domain import DomainEvent, Saga
-from pragmatic_ddd.domain.annotations import annotations_of, signature_of
+from pragmatic_ddd.domain.annotations import annotations_of
+from pragmatic_ddd.domain.constructors import declared_signature
 from pragmatic_ddd.domain.saga import SagaStep, steps_of
 from pragmatic_ddd.errors import SagaCorrelationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery
@@ -51,7 +52,7 @@ class SagaDeclaration:
         if both := sorted(fields.intersection(steps_of(saga))):
             raise self.error(f"{both[0]} is both a field and a method: rename one of them")
         try:
-            signature_of(saga.__init__).bind(None, id=None)
+            declared_signature(saga).bind(None, id=None)
         except TypeError as error:
             fix = "it is created with only id, so give its other fields defaults"
             raise self.error(f"{fix} ({error})") from error

@@ -1,0 +1,162 @@
+"""Entities that are written as ordinary Python classes."""
+
+import dataclasses
+import datetime as dt
+import inspect
+import itertools
+
+import attrs
+import pytest
+
+from pragmatic_ddd.application.application_service import ApplicationService
+from pragmatic_ddd.application.command_executor import CommandExecutor
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Entity, Job, Saga
+
+each_base = pytest.mark.parametrize("base", [Entity, AggregateRoot, Saga])
+
+
+@each_base
+@pytest.mark.parametrize("slots", [False, True])
+def test_a_dataclass_keeps_its_features(base, slots):
+    @dataclasses.dataclass(slots=slots)
+    class Line(base):
+        id: str
+        created_at: dt.datetime
+        price: int
+        discount: dataclasses.InitVar[int] = 0
+        tags: list[str] = dataclasses.field(default_factory=list, compare=False)
+        total: int = dataclasses.field(init=False)
+        _: dataclasses.KW_ONLY
+        _secret: bool = dataclasses.field(default=False, repr=False)
+
+        def __post_init__(self, discount):
+            self.total = self.price - discount
+
+    line = Line("a", None, 10, 3)
+    line.tags.append("gift")
+
+    assert (line.total, line._secret) == (7, False)
+    assert Line("a", None, 10).tags == []
+    assert line == Line("a", None, price=10, discount=3, _secret=False)
+    assert dataclasses.replace(line, price=5, discount=1).total == 4
+    assert "secret" not in repr(line)
+    with pytest.raises(TypeError, match="takes 5 positional arguments, got 6"):
+        Line("a", None, 10, 3, [], 1)
+    with pytest.raises(TypeError, match="multiple values for argument 'id'"):
+        Line("a", id="b")
+
+
+def test_a_dataclass_inherits_from_a_plain_dataclass():
+    @dataclasses.dataclass
+    class Noted:
+        notes: list[str] = dataclasses.field(default_factory=list)
+
+    @dataclasses.dataclass
+    class Order(Noted, AggregateRoot):
+        status: str = "open"
+
+    assert vars(Order(id=1)) == {"notes": [], "id": 1, "version": 0, "status": "open"}
+    assert Order(["fragile"], "paid", id=1).notes == ["fragile"]
+
+
+def test_a_dataclass_that_was_written_for_attrs_keeps_working():
+    @dataclasses.dataclass
+    class Order(AggregateRoot):
+        calls: int = 0
+        customer: str
+
+        def __post_init__(self):
+            self.calls += 1
+
+        def __attrs_post_init__(self):
+            self.__post_init__()
+
+    assert Order(id=1, version=3, customer="ann").calls == 1
+
+
+@each_base
+def test_each_instance_has_its_own_copy_of_a_default(base):
+    class Cart(base):
+        groups: dict[str, list[str]] = {"gifts": []}  # noqa: RUF012
+        codes: set[str] = attrs.field(default=set())
+
+    first = Cart(id=1)
+    first.groups["gifts"].append("cup")
+    first.codes.add("half")
+
+    assert (Cart(id=2).groups, Cart(id=2).codes) == ({"gifts": []}, set())
+    assert list(inspect.signature(Cart).parameters)[-2:] == ["groups", "codes"]
+
+
+@each_base
+@pytest.mark.parametrize("super_arguments", [None, (), ("a",)])
+def test_a_custom_constructor_gets_the_defaults_and_is_inherited(base, super_arguments):
+    numbers = itertools.count(1)
+
+    class Order(base):
+        id: str = attrs.field(factory=lambda: pytest.fail("the constructor sets the id"))
+        skus: list[str] = []  # noqa: RUF012
+        number: int = attrs.field(factory=numbers.__next__)
+
+        def __init__(self, reference, sku):
+            if super_arguments is not None:
+                super().__init__(*super_arguments)
+            self.id = reference
+            self.skus.append(sku)
+
+    class RushOrder(Order):
+        pass
+
+    for number, order in enumerate([Order("a", "cup"), RushOrder("a", sku="cup")], 1):
+        assert (order.id, order.skus, order.number) == ("a", ["cup"], number)
+        assert base is Entity or order.is_new
+    assert RushOrder(id="b", skus=["pot"]).skus == ["pot"]
+
+
+def test_positional_arguments_of_an_event_are_named_as_the_mistake():
+    class SendReceipt(Job, name="shop.send-receipt"):
+        order_id: int
+
+    with pytest.raises(TypeError, match=r"only keyword .* SendReceipt\(order_id=\.\.\.\)"):
+        SendReceipt(7)
+    assert "order_id" in inspect.signature(SendReceipt).parameters
+
+
+def test_an_event_with_its_own_constructor_takes_positional_arguments():
+    class Paid(DomainEvent, name="shop.paid"):
+        def __init__(self, order_id):
+            self.__attrs_init__(aggregate_id=order_id)
+
+    assert Paid(7).aggregate_id == "7"
+
+
+def test_an_event_converts_dataclass_fields_and_reports_post_init(caplog):
+    class Paid(DomainEvent, name="shop.paid"):
+        codes: list[str] = dataclasses.field(default_factory=list)
+
+        def __post_init__(self): ...
+
+    assert Paid(aggregate_id=1).codes == []
+    assert "rename it to __attrs_post_init__" in caplog.text
+
+
+def test_an_application_service_keeps_its_dependencies():
+    class Plain(ApplicationService):
+        def __init__(self, commands, prices):
+            super().__init__(commands)
+            self.prices = prices
+
+    @attrs.frozen
+    class Frozen(ApplicationService):
+        prices: tuple
+
+    @dataclasses.dataclass
+    class Data(ApplicationService):
+        commands: CommandExecutor
+        prices: tuple
+
+    commands = CommandExecutor(lambda: None)
+
+    for service in (Plain, Frozen, Data):
+        assert service(commands, (3,)).prices == (3,)
+    assert len({Plain(commands, ()), Plain(commands, ())}) == 1
