@@ -1,13 +1,17 @@
 """Enqueuing and cancelling background jobs. A job's name also serves as its aggregate type."""
 
 import datetime as dt
-import uuid
 from collections.abc import Mapping
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.message_context import current_events, with_headers
 from pragmatic_ddd.domain import Job
+from pragmatic_ddd.domain.typed_ids import (
+    AnyId,
+    id_text,
+    is_id,
+)
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
 from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers, no_subscriber_error
@@ -75,9 +79,7 @@ def enqueue(
         recorder.record(job.event_type, job.aggregate_id, job)
 
 
-def cancel_job(
-    session: SessionOrUnitOfWork, job_class: type[Job], key: str | int | uuid.UUID
-) -> None:
+def cancel_job(session: SessionOrUnitOfWork, job_class: type[Job], key: AnyId) -> None:
     """Cancel a job that was enqueued with ``after`` or ``at``, once the session commits.
 
     It has no effect if there is no such job, or if the job was due and has entered the outbox.
@@ -118,8 +120,6 @@ def _check_job_class(job_class: object) -> None:
 
 
 def _key_as_text(key: object) -> str:
-    if isinstance(key, str):
-        return key
-    if isinstance(key, bool) or not isinstance(key, int | uuid.UUID):
+    if not is_id(key):
         raise TypeError(f"key must be a string, an integer or a UUID, got {safe_repr(key)}")
-    return str(key)
+    return id_text(key)

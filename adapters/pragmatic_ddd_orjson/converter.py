@@ -17,6 +17,9 @@ import attrs
 
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.domain.model import is_pydantic_model
+from pragmatic_ddd.domain.typed_ids import (
+    id_class,
+)
 from pragmatic_ddd.ports.serialization import ValueCodec
 from pragmatic_ddd_orjson.classes import class_hooks, has_fields, has_hidden_field, union_hooks
 from pragmatic_ddd_orjson.containers import CONTAINERS, PLAIN, Key, container_hooks
@@ -32,7 +35,14 @@ from pragmatic_ddd_orjson.hooks import (
 )
 from pragmatic_ddd_orjson.limits import TOO_DEEP
 from pragmatic_ddd_orjson.members import is_typed_dict, typed_dict_hooks, url_hooks
-from pragmatic_ddd_orjson.scalars import KEYS, SCALARS, enum_hooks, literal_hooks, text_hooks
+from pragmatic_ddd_orjson.scalars import (
+    KEYS,
+    SCALARS,
+    enum_hooks,
+    literal_hooks,
+    text_hooks,
+    typed_id_hooks,
+)
 from pragmatic_ddd_orjson.schemas import Definitions, Schema
 
 T = TypeVar("T")
@@ -161,13 +171,15 @@ class ValueCodecs(HookConverter):
             return literal_hooks(arguments)
         if owner in CONTAINERS:
             return container_hooks(annotation, self)
-        return _named(annotation, self._class(annotation, owner))
+        return _typed_id(owner, SCALARS) or _named(annotation, self._class(annotation, owner))
 
     def _key(self, annotation: Annotation) -> Hooks:
         if annotation in self._keys:
             return self._keys[annotation]
         if isinstance(annotation, type) and issubclass(annotation, enum.Enum):
             return enum_hooks(annotation, as_keys=True)
+        if hooks := _typed_id(annotation, KEYS):
+            return hooks
         raise ConversionError(f"{annotation!r} cannot be a key in JSON")
 
     def _class(self, annotation: Annotation, owner: Annotation) -> Hooks:
@@ -197,6 +209,14 @@ def reportable(error: ConversionError | RecursionError, annotation: Annotation) 
     if isinstance(error, RecursionError):
         return ConversionError(TOO_DEEP)
     return error.redacted() if has_hidden_field(annotation) else error
+
+
+def _typed_id(owner: Annotation, plain_hooks: Mapping[Annotation, Hooks]) -> Hooks | None:
+    """Return the hooks of a subclass of ``str``, ``int`` or ``UUID`` that has no fields."""
+    described = id_class(owner) if isinstance(owner, type) and not has_fields(owner) else None
+    if described is None or described.field is not None:
+        return None
+    return typed_id_hooks(described, plain_hooks[described.plain_type])
 
 
 def _value_error(error: ConversionError) -> ValueError:

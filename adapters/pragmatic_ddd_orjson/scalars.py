@@ -18,6 +18,7 @@ instant, although ``==`` is false for times that a DST transition repeats or ski
 """
 
 import base64
+import contextlib
 import datetime as dt
 import enum
 import functools
@@ -29,6 +30,10 @@ from collections.abc import Callable, Iterable
 from decimal import Decimal
 from typing import Any
 
+from pragmatic_ddd.domain.typed_ids import (
+    IdClass,
+    id_text,
+)
 from pragmatic_ddd_orjson.hooks import ConversionError, Hooks, unexpected
 from pragmatic_ddd_orjson.schemas import BITS, MEMBERS, Definitions, Schema, fixed
 
@@ -96,9 +101,48 @@ def _exact_hooks(kind: type) -> Hooks:
     return Hooks(write, read, fixed(type=_JSON_TYPES[kind]))
 
 
+def typed_id_hooks(described: IdClass, plain: Hooks) -> Hooks:
+    """Return the hooks for a subclass of ``str``, ``int`` or ``UUID``, written as that type."""
+    name = described.kind.__name__
+
+    def write(value: object) -> object:
+        # A column without IdType loads the plain type, and asyncpg its own subclass of UUID.
+        is_uuid = described.plain_type is uuid.UUID and isinstance(value, uuid.UUID)
+        if is_uuid or type(value) in (described.kind, described.plain_type):
+            unwrapped = described.unwrap(value)
+            with contextlib.suppress(TypeError, ValueError):
+                restored = described.wrap(unwrapped)
+                state = getattr(value, "__dict__", None)
+                if restored == value and (not state or state == vars(restored)):
+                    return plain.write(unwrapped)
+        return unexpected(value, f"a {name} that its constructor restores")
+
+    def read(raw: object, kind: object) -> object:
+        value = plain.read(raw, kind)
+        try:
+            return described.wrap(value)
+        except (TypeError, ValueError) as error:
+            raise ConversionError(str(error), redacted=f"expected a valid {name}") from error
+
+    return Hooks(write, read, plain.describe)
+
+
+def _write_str(value: object) -> object:
+    if type(value) is str:
+        return value
+    is_typed_id = isinstance(value, str) and not isinstance(value, enum.Enum)
+    return id_text(value) if is_typed_id else unexpected(value, "str")
+
+
 def _write_int(value: object) -> object:
     if type(value) is int and -_MAX_SAFE_INTEGER <= value <= _MAX_SAFE_INTEGER:
         return value
+    if (
+        type(value) not in (int, bool)
+        and isinstance(value, int)
+        and not isinstance(value, enum.Enum)
+    ):
+        return _write_int(int(value))  # a typed id
     return _write_digits(value)
 
 
@@ -179,7 +223,7 @@ def _read_bytes(text: str) -> bytes:
 
 
 TEXTS: dict[Any, Hooks] = {
-    str: _exact_hooks(str),
+    str: _exact_hooks(str)._replace(write=_write_str),
     Decimal: text_hooks(
         Decimal, lambda v: str(_finite(v)), lambda text: _finite(Decimal(text)), form="decimal"
     ),

@@ -11,6 +11,13 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session
 
+from pragmatic_ddd.domain.typed_ids import (
+    IdClass,
+    column_id_class,
+    field_names,
+    id_class,
+    id_class_of,
+)
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 
 
@@ -30,6 +37,10 @@ def key_values(
     Raises:
         ValueError: The id has the wrong number of values.
     """
+    try:
+        aggregate_id = _as_mapped(mapper, aggregate_id, session)
+    except ValueError:
+        return None
     given = aggregate_id if isinstance(aggregate_id, tuple) else (aggregate_id,)
     columns = mapper.primary_key
     if len(given) != len(columns):
@@ -45,19 +56,53 @@ def key_values(
         return None
 
 
+def _as_mapped(mapper: Mapper[Any], aggregate_id: object, session: Session) -> object:
+    """Convert a value object or its text for a composite, or for the user's own column type."""
+    column = mapper.primary_key[0]
+    if type(aggregate_id) is str:
+        described = id_class_of(mapper.class_)
+        if described is None or described.field is None or column_id_class(column):
+            return aggregate_id
+        if "id" in mapper.composites:
+            return described.parse(aggregate_id)
+        dialect = session.get_bind(mapper=mapper, clause=sa.select(column)).dialect
+        accepts_text = _can_bind(column, aggregate_id, dialect)
+        return aggregate_id if accepts_text else described.parse(aggregate_id)
+    if len(mapper.primary_key) == 1 or "id" not in mapper.composites:
+        return aggregate_id
+    values: Any = [getattr(aggregate_id, name) for name in field_names(type(aggregate_id))]
+    if hasattr(aggregate_id, "__composite_values__"):
+        values = aggregate_id.__composite_values__()
+    if not values:
+        return aggregate_id
+    # The fields need not be in the order of the primary key.
+    keys = [attribute.key for attribute in mapper.composites["id"].props]
+    by_key = dict(zip(keys, values, strict=False))
+    wanted = [mapper.get_property_by_column(part).key for part in mapper.primary_key]
+    return tuple(by_key[key] for key in wanted if key in by_key)
+
+
 def key_value(
     column: sa.ColumnElement[Any], value: object, session: Session | sa.Connection
 ) -> object:
-    """Convert text for an integer or UUID column, and return any other value unchanged.
+    """Convert text or a typed id to what the column holds, and return any other value unchanged.
 
     Raises:
         ValueError: The text is not an integer or a UUID that the column can hold.
     """
-    if not isinstance(value, str):
+    if type(value) in (int, uuid.UUID):
         return value
+    if described := column_id_class(column):
+        return _typed_key(described, value)
     kind = column.type
     while isinstance(kind, sa.TypeDecorator) and not _converts_values(kind):
         kind = kind.impl_instance
+    value_class: type = type(value)
+    given = id_class(value_class)
+    if given and given.field and type(kind).__module__.startswith("sqlalchemy."):
+        value = given.unwrap(value)  # only a custom type can bind a value object
+    if not isinstance(value, str):
+        return value
     try:
         if isinstance(kind, sa.Integer):
             return _in_range(int(value), kind, column, session)
@@ -67,6 +112,17 @@ def key_value(
     except ValueError:
         raise ValueError(f"{value!r} is not a valid key for {column}, a {kind!r}") from None
     return value
+
+
+def _typed_key(described: IdClass, value: object) -> object:
+    """Return the id itself, under which the session's identity map has the row."""
+    if type(value) is not str:
+        return value
+    identity = described.parse(value)
+    plain = described.unwrap(identity)
+    if isinstance(plain, int) and not _fits(plain, 64):
+        raise ValueError(f"{value!r} is out of range for a key")
+    return identity
 
 
 def _in_range(

@@ -2,7 +2,6 @@
 
 import dataclasses
 import datetime as dt
-import uuid
 from typing import ClassVar, Self
 
 import attrs
@@ -10,11 +9,16 @@ import attrs
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.domain.model import FrozenModel
 from pragmatic_ddd.domain.names import checked_name
+from pragmatic_ddd.domain.typed_ids import (
+    AnyId,
+    id_text,
+    is_id,
+)
 
 MAX_ID_LENGTH = 200
 
 # Includes None for type checkers, because a database-generated id is often declared as optional.
-_GivenId = str | int | uuid.UUID | None
+_GivenId = AnyId | None
 
 # mypy, and only mypy, treats this name as true. It ignores the converter of aggregate_id, so it
 # gets the constructor argument and the attribute as two declarations.
@@ -55,8 +59,8 @@ def is_text_id(event: object, attribute: "attrs.Attribute[str]", value: object) 
 
 
 def _id_as_text(value: _GivenId) -> str:
-    if type(value) is not str and isinstance(value, int | uuid.UUID) and type(value) is not bool:
-        return str(value)
+    if type(value) is not str and is_id(value):
+        return id_text(value)
     return value  # type: ignore[return-value]  # _is_aggregate_id rejects other types
 
 
@@ -67,7 +71,7 @@ def _is_aggregate_id(event: object, attribute: "attrs.Attribute[str]", value: ob
             "if the database generates the id, flush the session first; an AggregateRoot can "
             f"instead call self.collect_event_later(lambda: {name}(aggregate_id=self.id, ...))"
             if value is None
-            else "pass str(id) for any other type"
+            else "a value object needs one such field, or __str__; pass str(id) for any other type"
         )
         raise TypeError(
             f"{name}.aggregate_id must be a string, an integer or a UUID, got {value!r}: {advice}"
@@ -112,7 +116,7 @@ class DomainEvent(_EventBase):
 
     Attributes:
         aggregate_id: Id of the aggregate that raised the event, as a string. The constructor
-            also accepts an integer or a UUID.
+            also accepts an integer, a UUID or a typed id.
         event_id: A UUIDv7 string that stays the same on redelivery. Consumers deduplicate by it.
         occurred_at: Timezone-aware time of the event. Defaults to the current system time.
         operation_code: The business operation that caused the event, if any.

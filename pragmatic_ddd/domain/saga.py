@@ -13,6 +13,13 @@ from pragmatic_ddd.domain.aggregate import AggregateRoot, add_pending
 from pragmatic_ddd.domain.callables import check_synchronous, takes_arguments
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH
 from pragmatic_ddd.domain.scheduling import Completion
+from pragmatic_ddd.domain.typed_ids import (
+    IdClass,
+    column_id_class,
+    id_class_of,
+    id_text,
+    is_id,
+)
 from pragmatic_ddd.errors import SagaCorrelationError
 
 MethodT = TypeVar("MethodT", bound=Callable[..., None])
@@ -49,7 +56,7 @@ def handles(
     """Mark a saga method that handles the events that its parameter's annotation names.
 
     Args:
-        key: Takes the event and returns the saga's id: a string, an integer or a UUID.
+        key: Takes the event and returns the saga's id: a string, an integer, a UUID or a typed id.
         if_missing: Whether an event that arrives before the start waits for it, or is counted and
             dropped.
     """
@@ -68,7 +75,7 @@ class Saga(AggregateRoot):
     @classmethod
     def for_key(cls, key: object) -> Self:
         """Return a new instance with its columns' defaults, as a starting method receives it."""
-        saga = cls(id=saga_id(cls, key))
+        saga = cls(id=typed_saga_id(cls, saga_id(cls, key)))
         columns = getattr(getattr(cls, "__mapper__", None), "columns", {})
         for name, column in columns.items():
             default = getattr(column, "default", None)
@@ -111,8 +118,14 @@ def saga_id(saga: type[Saga], key: object) -> object:
     kind: type = type(key)
     with contextlib.suppress(AttributeError, NotImplementedError):  # unmapped, or a custom type
         kind = column_type.python_type  # type: ignore[union-attr]
-    if isinstance(key, str | int | uuid.UUID) and not isinstance(key, bool):
-        text = str.__str__(key) if isinstance(key, str) else str(key)
+    if is_id(key) and (described := _own_id_class(saga)):
+        with contextlib.suppress(TypeError):  # the column's own type may convert the text
+            key = _normalized(saga, described, id_text(key))
+            kind = str
+    if is_id(key):
+        if not isinstance(key, str | int | uuid.UUID):
+            key = id_text(key)
+        text = id_text(key)
         with contextlib.suppress(ValueError):
             if kind in (int, uuid.UUID):
                 return kind(text)
@@ -125,6 +138,40 @@ def saga_id(saga: type[Saga], key: object) -> object:
         f"the correlation key of {saga.__qualname__} must be {expected}, got {key!r:.250}: correct "
         "the key function and replay the event, or skip it"
     )
+
+
+def typed_saga_id(saga: type[Saga], identity: object) -> object:
+    """Convert the result of ``saga_id``, which is text for a typed id, to the id's class."""
+    described = _own_id_class(saga)
+    if described is not None and isinstance(identity, str):
+        with contextlib.suppress(TypeError):  # as in saga_id
+            return described.parse(identity)
+    return identity
+
+
+def saga_key(saga: Saga) -> str:
+    """Return the text under which an instance and its timers are stored."""
+    return str(saga.id) if _own_id_class(type(saga)) is None else id_text(saga.id)
+
+
+def _own_id_class(saga: type[Saga]) -> IdClass | None:
+    """A plain column loads a plain value, even if ``id`` is annotated as a subclass of its type."""
+    described = id_class_of(saga)
+    mapper = getattr(saga, "__mapper__", None)
+    if described is None or described.field is not None or mapper is None:
+        return described
+    return column_id_class(mapper.primary_key[0])
+
+
+def _normalized(saga: type[Saga], described: IdClass, text: str) -> str:
+    try:
+        return id_text(described.parse(text))
+    except ValueError as error:
+        raise SagaCorrelationError(
+            f"the correlation key of {saga.__qualname__} must be a valid "
+            f"{described.kind.__qualname__}, got {text!r:.250} ({error}): correct the key function "
+            "and replay the event, or skip it"
+        ) from error
 
 
 def _marker(step: SagaStep) -> Callable[[MethodT], MethodT]:

@@ -28,7 +28,7 @@ from pragmatic_ddd.application.message_context import MessageContext, caused_by
 from pragmatic_ddd.application.metrics import report_saga_ignored
 from pragmatic_ddd.domain import DomainEvent, Saga, uuid7_text
 from pragmatic_ddd.domain.callables import synchronous_result
-from pragmatic_ddd.domain.saga import SagaStep, saga_id
+from pragmatic_ddd.domain.saga import SagaStep, saga_id, saga_key, typed_saga_id
 from pragmatic_ddd.errors import SagaCorrelationError, UnknownEventTypeError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaStatus, TimerChange, TimerKind
@@ -176,10 +176,11 @@ class _Instance:
     def _read(self, *, lock: bool) -> Saga | None:
         saga_class = self.handler.saga
         for_update: Any = {"of": saga_class} if lock else None
+        identity = typed_saga_id(saga_class, self.identity)
         # A TypeDecorator without a conversion accepts text, which the driver may reject.
-        key = key_value(class_mapper(saga_class).primary_key[0], self.identity, self.connection)
+        key = key_value(class_mapper(saga_class).primary_key[0], identity, self.connection)
         saga = self.session.get(saga_class, key, with_for_update=for_update)
-        if saga is not None and str(saga.id) != self.row["saga_key"]:
+        if saga is not None and saga_key(saga) != self.row["saga_key"]:
             raise SagaCorrelationError(
                 f"{self} has loaded the row with the id {saga.id!r}: normalize the key in the key "
                 "function, or give the id column a binary collation"
@@ -312,7 +313,7 @@ class _Instance:
             result = synchronous_result(method.__qualname__, method(event))
         if isinstance(result, DomainEvent):
             raise TypeError(f"{method.__qualname__} returned an event: pass it to collect_event()")
-        if str(saga.id) != self.row["saga_key"]:
+        if saga_key(saga) != self.row["saga_key"]:
             raise SagaCorrelationError(f"{method.__qualname__} must not change the saga's id")
         self.row["handled"] += 1
 

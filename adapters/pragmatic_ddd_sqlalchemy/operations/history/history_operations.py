@@ -2,11 +2,15 @@
 
 import functools
 import logging
-import uuid
 
 import attrs
 
 from pragmatic_ddd.application.arguments import check_count, check_non_blank, check_type, safe_repr
+from pragmatic_ddd.domain.typed_ids import (
+    AnyId,
+    id_text,
+    is_id,
+)
 from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import AggregateSearch
 from pragmatic_ddd_sqlalchemy.operations.history.erasure import Erasure, ErasureReport
 from pragmatic_ddd_sqlalchemy.operations.history.timeline import Timeline, read_timeline
@@ -41,7 +45,7 @@ class HistoryOperations:
     def timeline(
         self,
         aggregate_type: str,
-        aggregate_id: str | int | uuid.UUID,
+        aggregate_id: AnyId,
         *,
         limit: int = 50,
         offset: int = 0,
@@ -78,7 +82,7 @@ class HistoryOperations:
     def erase(
         self,
         aggregate_type: str,
-        aggregate_id: str | int | uuid.UUID,
+        aggregate_id: AnyId,
         *,
         by: str,
         reason: str,
@@ -142,13 +146,11 @@ class HistoryOperations:
             )
         return report
 
-    def _search(self, aggregate_type: str, aggregate_id: str | int | uuid.UUID) -> AggregateSearch:
+    def _search(self, aggregate_type: str, aggregate_id: AnyId) -> AggregateSearch:
         if aggregate_type != "":
             _check_key("aggregate_type", aggregate_type)
-        if isinstance(aggregate_id, int | uuid.UUID):
-            aggregate_id = str(aggregate_id)
-        _check_key("aggregate_id", aggregate_id)
-        return AggregateSearch(self._rows, self.group, aggregate_type, aggregate_id)
+        _check_key("aggregate_id", id_text(aggregate_id) if is_id(aggregate_id) else aggregate_id)
+        return AggregateSearch(self._rows, self.group, aggregate_type, id_text(aggregate_id))
 
     def _as_stored(self, search: AggregateSearch) -> tuple[AggregateSearch, list[str]]:
         """Return the search for the stored spelling of a UUID, and its other stored spellings.

@@ -1,0 +1,71 @@
+"""Keeps mapped entities from sharing a default such as ``[]``, or skipping ``__post_init__``.
+
+The core does this for the constructors that it writes. These listeners cover SQLAlchemy's.
+"""
+
+import dataclasses
+import logging
+import re
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapper
+
+from pragmatic_ddd.domain import Entity
+from pragmatic_ddd.domain.annotations import annotations_of
+from pragmatic_ddd.domain.constructors import (
+    MUTABLE_COLLECTIONS,
+    copy_of_default,
+    declared_signature,
+)
+
+_logger = logging.getLogger(__name__)
+
+_SHARED = re.compile(r"\b(ClassVar|Final)\b")
+
+
+# On Mapper, so that it also reaches the classes that were mapped before this import.
+@sa.event.listens_for(Mapper, "mapper_configured")
+def _prepare(mapper: Mapper[Any], cls: type) -> None:
+    if not issubclass(cls, Entity):
+        return
+    for column in mapper.columns:
+        if isinstance(column, sa.Column):
+            _copy_column_default(column)
+    has_hook = dataclasses.is_dataclass(cls) and hasattr(cls, "__post_init__")
+    if has_hook and list(declared_signature(cls).parameters) == ["self", "kwargs"]:
+        _logger.warning(
+            "%s.__post_init__ is not called by the constructor of a declarative class: replace "
+            "@dataclass with SQLAlchemy's MappedAsDataclass",
+            cls.__qualname__,
+        )
+
+
+def _copy_column_default(column: sa.Column[Any]) -> None:
+    """An INSERT would assign the default object itself to each instance."""
+    default = getattr(column.default, "arg", None)
+    if isinstance(default, MUTABLE_COLLECTIONS):
+        column.default = sa.ColumnDefault(lambda: copy_of_default(default))
+
+
+# Earlier than the others: the first "init" event configures the mapper, and cannot gain listeners.
+@sa.event.listens_for(Entity, "after_mapper_constructed", propagate=True)
+def _copy_class_defaults(_mapper: Mapper[Any], cls: type) -> None:
+    """Copy the annotated, unmapped collections that are empty, and so are meant to be filled."""
+    defaults = {}
+    for owner in reversed(cls.__mro__):
+        for name, annotation in annotations_of(owner).items():
+            default = vars(owner).get(name)
+            if not isinstance(default, MUTABLE_COLLECTIONS) or default:
+                continue
+            is_shared = name.isupper() or name.startswith("__") or _SHARED.search(str(annotation))
+            if not is_shared and getattr(cls, name) is default:
+                defaults[name] = default
+
+    def assign_copies(instance: object, *_: object) -> None:
+        for name, default in defaults.items():
+            vars(instance).setdefault(name, copy_of_default(default))
+
+    if defaults:
+        sa.event.listen(cls, "init", assign_copies)
+        sa.event.listen(cls, "load", assign_copies)
