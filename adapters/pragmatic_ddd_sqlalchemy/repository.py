@@ -29,6 +29,8 @@ from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.keys import identity_of, key_values
 from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle
 from pragmatic_ddd_sqlalchemy.session.data_sync import sync_before_delete, sync_before_write
+from pragmatic_ddd_sqlalchemy.session.mutations import flag_possible_changes, track_mutations
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
@@ -75,6 +77,12 @@ class Repository(Generic[AggregateT]):
                 "set the mapper's version_id_col to the `version` column"
             )
         return mapper
+
+    def __attrs_post_init__(self) -> None:
+        track_mutations()
+        adopt_idle(self.session)
+        if isinstance(self.session, OutboxSession):
+            self.session.outbox_work.mutations.track_repository(self.session, self._mapper)
 
     def insert(self, aggregate: AggregateT) -> None:
         check_type("aggregate", aggregate, self.aggregate_type)
@@ -124,6 +132,7 @@ class Repository(Generic[AggregateT]):
             sync_before_write(self.session, aggregate)
             is_new = _is_new(aggregate)
             self._attach(aggregate)
+            flag_possible_changes(aggregate)
             if not is_new:
                 touch(aggregate)
             self.session.flush()

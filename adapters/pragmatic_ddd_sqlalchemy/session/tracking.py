@@ -29,6 +29,7 @@ from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.session import unstored
 from pragmatic_ddd_sqlalchemy.session.children import has_children
 from pragmatic_ddd_sqlalchemy.session.commit_checks import note_collection
+from pragmatic_ddd_sqlalchemy.session.mutations import MutationTracker, merging_changes
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
 from pragmatic_ddd_sqlalchemy.session.zope_transactions import join_zope_transaction
 
@@ -71,8 +72,11 @@ class SessionWork:
         has_hooks: Whether the session has seen an aggregate with a data-sync hook.
         synced: Aggregates whose hook has already been called for their next write.
         hook_events: The events that hooks have raised in the open transaction.
-        held: While a unit of work uses the session, its aggregates that can have children. The
-            identity map is weak, and a reloaded root would not have the version that was read.
+        held: While roots are locked, the aggregates that can have children. The identity map is
+            weak, and a reloaded root would not have the version that was read.
+        has_unit: Whether a unit of work is using the session.
+        has_handler: Whether the session belongs to a handler.
+        mutations: Finds the values that are changed in place.
         deferred: Callbacks held until SQLAlchemy has finished a commit. With ``None``, callbacks
             run immediately.
         started: The saga that a starting event has created, whose instance is recorded already.
@@ -91,6 +95,9 @@ class SessionWork:
     synced: set[State] = attrs.field(factory=set)
     hook_events: dict[State, list[object]] = attrs.field(factory=dict)
     held: dict[State, AggregateRoot] | None = None
+    has_unit: bool = False
+    has_handler: bool = False
+    mutations: MutationTracker = attrs.field(factory=MutationTracker)
     deferred: list[Callable[[], None]] | None = None
     started: Saga | None = None
     committed: Sequence[StoredMessage] | None = None
@@ -115,6 +122,7 @@ class SessionWork:
             self.stack.push(transaction)
             for aggregate in self.waiting.values():
                 self.stack.pin(aggregate, mark=0)
+                self.mutations.note_event(aggregate)
             self.stack.top.records += self.waiting_records
             self.waiting.clear()
             self.waiting_records.clear()
@@ -136,18 +144,25 @@ class SessionWork:
         self.versions_to_update.clear()
         self.synced.clear()
         self.hook_events.clear()
+        if self.mutations.is_active:
+            self.mutations.end_transaction()
         return stack
 
     def lock_roots(self, session: Session) -> None:
-        """From now on, advance the version of each root whose children change."""
-        self.held = {}
-        for one in session:
-            if isinstance(one, AggregateRoot):
-                self._hold(one)
+        """Protect the session's aggregates while a unit of work uses it."""
+        self.has_unit = True
+        self._protect(session)
+
+    def give_to_handler(self, session: Session) -> None:
+        """Protect the session's aggregates, whether or not a unit of work uses it."""
+        self.has_handler = True
+        self._protect(session)
 
     def stop_locking_roots(self) -> None:
         """Undo ``lock_roots`` when the unit of work ends."""
-        self.held = None
+        self.has_unit = False
+        if not self.has_handler:
+            self.held = None
 
     def defer_callbacks(self) -> None:
         """Defer the end-of-transaction callbacks.
@@ -190,6 +205,7 @@ class SessionWork:
             self.waiting.setdefault(instance_state(aggregate), aggregate)
         else:
             stack.pin(aggregate, mark=mark)
+            self.mutations.note_event(aggregate)
 
     def leave(self, aggregate: AggregateRoot) -> None:
         """Record that an aggregate was expunged, or that the session is closing."""
@@ -283,6 +299,17 @@ class SessionWork:
             self.may_have_unstored = True
             unstored.watch_until_exit(cast("OutboxSession", session))
 
+    def _protect(self, session: Session) -> None:
+        """Store changes made in place, and advance each root whose children change."""
+        if self.held is not None:
+            return
+        self.held = {}
+        self.mutations.classes = (object,)
+        for instance in session:
+            self.mutations.enter(session, instance)
+            if isinstance(instance, AggregateRoot):
+                self._hold(instance)
+
     def _hold(self, aggregate: AggregateRoot) -> None:
         if self.held is not None and has_children((state := instance_state(aggregate)).mapper):
             self.held[state] = aggregate
@@ -319,19 +346,38 @@ class OutboxSession(Session):
         """The outbox state of this session."""
         return SessionWork(self.outbox_attachment)
 
+    def flush(self, objects: Sequence[Any] | None = None) -> None:
+        """Flush, including changes made in place. No event fires if those are the only ones."""
+        mutations = self.outbox_work.mutations
+        arguments = () if objects is None else (objects,)  # an override may take none
+        if mutations.is_active:
+            with mutations.flushing(self):
+                super().flush(*arguments)
+        else:
+            super().flush(*arguments)
+
+    def begin(self, nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002  # the signature is SQLAlchemy's
+        """Begin a transaction, or a savepoint whose rollback keeps the changes made so far."""
+        if not nested:
+            return super().begin()
+        if self.outbox_work.mutations.is_active:
+            self.outbox_work.mutations.flag_all(self)
+        return super().begin(nested=True)
+
     def close(self) -> None:
         """Close the session, and warn of events and jobs that were not committed or rolled back."""
-        self._report_close()
+        self._before_close()
         super().close()
 
     def reset(self) -> None:
         """Reset the session, and warn as ``close`` does."""
-        self._report_close()
+        self._before_close()
         super().reset()
 
     def invalidate(self) -> None:
         """Close the session after an error, so without a warning."""
         self.outbox_work.dismiss_unstored()
+        self.outbox_work.mutations.is_behind = False  # closing must not flush
         super().invalidate()
 
     def __del__(self) -> None:
@@ -341,14 +387,30 @@ class OutboxSession(Session):
         if work is not None and work.may_have_unstored:
             unstored.report_abandoned(self)
 
-    def _report_close(self) -> None:
+    def _before_close(self) -> None:
         work = vars(self).get("outbox_work")  # an unused session has none yet
-        if work is not None and work.may_have_unstored:
+        if work is None:
+            return
+        work.mutations.is_behind = False  # closing must not flush
+        if work.may_have_unstored:
             unstored.report_close(self)
             work.dismiss_unstored()
 
+    def expunge(self, instance: object) -> None:
+        """Expunge an instance, after writing what an earlier flush has left out."""
+        if self.outbox_work.mutations.is_behind:
+            self.outbox_work.mutations.before_discarding(self, instance)
+        super().expunge(instance)
+
+    def expunge_all(self) -> None:
+        """Expunge all instances, after writing what an earlier flush has left out."""
+        if self.outbox_work.mutations.is_behind:
+            self.outbox_work.mutations.before_discarding(self)
+        super().expunge_all()
+
     def expire(self, instance: object, attribute_names: Iterable[str] | None = None) -> None:
         """Expire an instance, and drop the events of its unflushed changes."""
+        self.outbox_work.mutations.before_discarding(self, instance)
         names = None if attribute_names is None else list(attribute_names)
         if isinstance(instance, AggregateRoot):
             self.outbox_work.discard(instance, names)
@@ -356,6 +418,7 @@ class OutboxSession(Session):
 
     def expire_all(self) -> None:
         """Expire all instances, and drop the events of their unflushed changes."""
+        self.outbox_work.mutations.before_discarding(self)
         for instance in list(self.identity_map.values()):
             if isinstance(instance, AggregateRoot):
                 self.outbox_work.discard(instance, None)
@@ -368,6 +431,7 @@ class OutboxSession(Session):
         with_for_update: Any = None,  # noqa: ANN401  # SQLAlchemy has no public name for it
     ) -> None:
         """Refresh an instance, and drop the events of its unflushed changes."""
+        self.outbox_work.mutations.before_discarding(self, instance)
         names = None if attribute_names is None else list(attribute_names)
         if isinstance(instance, AggregateRoot):
             self.outbox_work.discard(instance, names)
@@ -388,7 +452,8 @@ class OutboxSession(Session):
                 separately.
         """
         _check_mergeable(self, instance)
-        merged = super().merge(instance, load=load, options=options)
+        with merging_changes(self, instance, load=load):
+            merged = super().merge(instance, load=load, options=options)
         if isinstance(instance, AggregateRoot) and merged is not instance:
             self.outbox_work.carry(self, instance, cast("AggregateRoot", merged))
         return merged

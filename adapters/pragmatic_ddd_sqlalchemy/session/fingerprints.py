@@ -1,0 +1,58 @@
+"""Comparison of a mutable value with its earlier state.
+
+A fingerprint is a pickle. That is much faster than a deep copy, works for classes without
+``__eq__``, and distinguishes ``[1]`` from ``[True]``. It never comes from the database.
+"""
+
+import contextlib
+import datetime as dt
+import enum
+import io
+import numbers
+import pickle
+import types
+import uuid
+
+from pragmatic_ddd.domain.tracking import state_of
+
+IMMUTABLE = (str, bytes, dt.date, dt.time, dt.timedelta, uuid.UUID, enum.Enum, numbers.Number)
+
+
+class Comparison(enum.Enum):
+    """Whether a value has changed since its fingerprint was taken."""
+
+    SAME = enum.auto()
+    CHANGED = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+class _LocalPickler(pickle.Pickler):
+    """Also accepts lambdas and local classes, which cannot be imported by name."""
+
+    def persistent_id(self, obj: object) -> int | None:
+        return id(obj) if isinstance(obj, type | types.FunctionType) else None
+
+
+def fingerprint(value: object) -> bytes | None:
+    """Return the current state of a value, or ``None`` if it cannot be pickled."""
+    try:
+        return pickle.dumps(value)
+    except Exception:  # noqa: BLE001  # pickling runs the code of the value's class
+        buffer = io.BytesIO()
+        with contextlib.suppress(Exception):
+            _LocalPickler(buffer).dump(value)
+            return buffer.getvalue()
+        return None
+
+
+def compare(value: object, before: bytes | None) -> Comparison:
+    """Compare a value with an earlier fingerprint, if there is one."""
+    if before is None:
+        return Comparison.UNKNOWN
+    if fingerprint(value) == before:
+        return Comparison.SAME
+    # Equal values can have different pickles: a cached property was read, or a set was reordered.
+    with contextlib.suppress(Exception):  # unpickling and == run the code of the value's class
+        if state_of(pickle.loads(before)) == state_of(value):  # noqa: S301  # from fingerprint()
+            return Comparison.UNKNOWN
+    return Comparison.CHANGED

@@ -1,0 +1,285 @@
+"""Stores the values that are changed in place, which the ORM does not notice.
+
+A session tracks the aggregates that have events, and all those that a repository, a unit of work or
+a handler can reach. Before a flush, it compares them with their snapshots and flags the changed
+columns. From then on, such a change behaves like an assignment.
+
+Every query flushes, so comparing everything each time would make a large transaction quadratic. A
+flush of such a transaction compares only the aggregates with new events or assignments. The others
+are compared before a commit or a savepoint, and before their values are discarded.
+"""
+
+import contextlib
+import functools
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import attrs
+from sqlalchemy import event, inspect
+from sqlalchemy.orm import InstanceState, Mapper, Session, attributes
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd_sqlalchemy.session.children import (
+    ChangedRoots,
+    child_classes,
+    has_changed_column,
+    loaded_parts,
+)
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.snapshots import (
+    copy_snapshots,
+    mutable_attributes,
+    take_snapshots,
+)
+
+_MAX_COMPARED_AT_EVERY_FLUSH = 50
+
+_Unknown = dict[State, list[str]]  # the columns that cannot be compared
+
+
+@attrs.define(eq=False)
+class MutationTracker:
+    """Finds the changes made in place in one session.
+
+    Attributes:
+        classes: The classes whose instances are tracked even without events.
+        is_active: Whether it has tracked any object, so that other sessions can skip all calls.
+        is_behind: Whether the last flush has left objects uncompared.
+        is_flushing: Whether a flush is running.
+    """
+
+    classes: tuple[type, ...] = ()
+    is_active: bool = False
+    is_behind: bool = False
+    is_flushing: bool = False
+    _repositories: list[Mapper[Any]] = attrs.field(factory=list)
+    # The values keep the objects alive during a transaction, because the identity map is weak.
+    _objects: dict[State, object] = attrs.field(factory=dict)
+    _with_events: dict[State, AggregateRoot] = attrs.field(factory=dict)
+    _with_new_events: dict[State, AggregateRoot] = attrs.field(factory=dict)
+
+    def track_classes(self, session: Session, classes: Sequence[type]) -> None:
+        """Track the present and future roots and children that are instances of some classes."""
+        added = [cls for cls in classes if not issubclass(cls, self.classes)]
+        if added:
+            self.classes += tuple(added)
+            for instance in session:
+                self.enter(session, instance)
+
+    def track_repository(self, session: Session, root: Mapper[Any]) -> None:
+        """Track the aggregates of a repository, whose custom queries use the session directly."""
+        if not issubclass(root.class_, self.classes):
+            # Its children are looked up later, because their modules may not be imported yet.
+            self._repositories.append(root)
+            self.track_classes(session, [root.class_])
+
+    def enter(self, session: Session, instance: object) -> None:
+        """Track an object that has entered the session, if its class is tracked."""
+        while self._repositories:
+            self.track_classes(session, mutable_classes(self._repositories.pop()))
+        cls: type = type(instance)
+        if mutable_attributes(cls) is not None and isinstance(instance, self.classes):
+            self._objects[attributes.instance_state(instance)] = instance
+            self.is_active = True
+
+    def note_event(self, aggregate: AggregateRoot) -> None:
+        """Track an aggregate until the transaction ends."""
+        state = attributes.instance_state(aggregate)
+        if mutable_classes(state.mapper):
+            self.is_active = True
+            self._with_events[state] = aggregate
+            if state not in self._with_new_events:
+                self._with_new_events[state] = aggregate
+                if not self.is_flushing:
+                    _flag_changes([state])  # a query that overwrites it must drop the event
+
+    def leave(self, instance: object) -> None:
+        """Stop tracking an object that has left the session."""
+        state = attributes.instance_state(instance)
+        self._objects.pop(state, None)
+        self._with_new_events.pop(state, None)
+        if (root := self._with_events.pop(state, None)) is not None and root.triggered_events:
+            _flag_changes(loaded_parts(state))  # the events of unflushed changes leave with them
+
+    @contextlib.contextmanager
+    def flushing(self, session: Session) -> Iterator[None]:
+        """Flag the changes that the block's flush should write."""
+        if len(self._objects) + len(self._with_events) <= _MAX_COMPARED_AT_EVERY_FLUSH:
+            self.is_behind = False
+            self._flag(session, self._tracked())
+        else:
+            self.is_behind = True
+            written = map(attributes.instance_state, (*session.new, *session.dirty))
+            self._flag(session, self._tracked_parts([*self._with_new_events, *written]))
+        self.is_flushing = True
+        try:
+            yield
+        finally:
+            self.is_flushing = False
+
+    def flag_all(self, session: Session, committing: FrameStack | None = None) -> None:
+        """Flag every change, before a savepoint or a commit."""
+        self.is_behind = False
+        self._flag(session, self._all_tracked(session), committing)
+
+    def flag_after_hook(self, aggregate: AggregateRoot) -> None:
+        """Flag what a data-sync hook has changed, so that the running flush writes it."""
+        _flag_changes(self._tracked_parts([attributes.instance_state(aggregate)]))
+
+    def before_discarding(self, session: Session, instance: object | None = None) -> None:
+        """Flag the changes of an object, or of all, that is about to be expired or expunged."""
+        if not self.is_active:
+            return
+        if instance is None:
+            states = self._tracked()
+        elif isinstance(state := inspect(instance, raiseerr=False), InstanceState):
+            states = self._tracked_parts([state])
+        else:
+            return  # SQLAlchemy reports the invalid argument
+        unmodified = [state for state in states if not state.modified]
+        _flag_changes(states)
+        can_flush = session.is_active and not self.is_flushing  # a flush listener may be calling
+        if self.is_behind and can_flush and any(state.modified for state in unmodified):
+            session.flush()  # the caller may rely on an earlier flush to have written them
+
+    def undo_savepoint(self, session: Session) -> None:
+        """Expire the unflushed changes of a rolled-back savepoint, as for assignments."""
+        for state in self._all_tracked(session):
+            instance = state.obj()
+            mutable = mutable_attributes(state.class_)
+            if mutable and state.persistent and (names := mutable.differing_columns(state)):
+                Session.expire(session, instance, names)  # the override would drop older events
+
+    def end_transaction(self) -> None:
+        """Release the objects. Those that the program still refers to stay tracked."""
+        self._objects = {state: None for state in self._objects if state.obj() is not None}
+        self._with_events.clear()
+        self._with_new_events.clear()
+        self.is_behind = False
+
+    def _tracked(self) -> list[State]:
+        return list(dict.fromkeys([*self._objects, *self._tracked_parts(self._with_events)]))
+
+    def _tracked_parts(self, owners: Iterable[State]) -> list[State]:
+        return [
+            part
+            for owner in dict.fromkeys(owners)
+            if mutable_classes(owner.mapper)
+            for part in loaded_parts(owner)
+            if owner in self._with_events or part in self._objects
+        ]
+
+    def _all_tracked(self, session: Session) -> list[State]:
+        """Include the changed children that were loaded by a query instead of a relationship."""
+        states = dict.fromkeys(self._tracked())
+        classes = {
+            cls
+            for root in self._with_events
+            for cls in mutable_classes(root.mapper)
+            if not issubclass(cls, (AggregateRoot, *self.classes))
+        }
+        for child in session.identity_map.values() if classes else ():
+            state = attributes.instance_state(child)
+            if state.class_ in classes and state not in states:
+                mutable = mutable_attributes(state.class_)
+                is_changed = mutable is not None and mutable.differing_columns(state)
+                if is_changed and self._with_events.keys() & _roots_of(session, state):
+                    states[state] = None
+        return list(states)
+
+    def _flag(
+        self, session: Session, states: Iterable[State], committing: FrameStack | None = None
+    ) -> None:
+        if unknown := _flag_changes(states):
+            changed = self._changed_roots(session, committing)
+            for state, names in unknown.items():
+                owners = [state, *_roots_of(session, state)]
+                if any(owner in changed or has_changed_column(owner) for owner in owners):
+                    _flag_columns(state, names)
+        self._with_new_events.clear()
+
+    def _changed_roots(self, session: Session, committing: FrameStack | None) -> set[State]:
+        """Return the roots with events or changed children, and at a commit those written."""
+        found = ChangedRoots(session)
+        with session.no_autoflush:
+            found.add_unflushed()
+        roots = set(found.roots)
+        roots.update(
+            state for state, root in self._with_new_events.items() if root.triggered_events
+        )
+        if committing is not None:
+            roots.update(committing.top.writes, committing.top.changed_roots)
+        return roots
+
+
+@functools.cache
+def track_mutations() -> None:
+    """Register the mapper listeners that trackers rely on. Idempotent."""
+    take_snapshots()
+    event.listen(Mapper, "after_configured", _forget_classes)
+
+
+def _forget_classes() -> None:
+    """A new mapper may be a child or a subclass."""
+    child_classes.cache_clear()
+    mutable_classes.cache_clear()
+
+
+@functools.lru_cache(maxsize=4000)
+def mutable_classes(mapper: Mapper[Any]) -> tuple[type, ...]:
+    """Return those of a class, its subclasses and their children that have mutable attributes."""
+    classes = {
+        cls
+        for owner in mapper.self_and_descendants
+        for cls in (owner.class_, *child_classes(owner))
+    }
+    return tuple(filter(mutable_attributes, classes))
+
+
+def flag_possible_changes(instance: object) -> None:
+    """Flag the changes of an object and its children, and the values that cannot be compared."""
+    owner = attributes.instance_state(instance)
+    if mutable_classes(owner.mapper):
+        for state, names in _flag_changes(loaded_parts(owner)).items():
+            _flag_columns(state, names)
+
+
+@contextlib.contextmanager
+def merging_changes(session: Session, given: object, *, load: bool) -> Iterator[None]:
+    """Let the block's ``merge`` carry over the changes that were made in place."""
+    owner = attributes.instance_state(given)
+    is_mutable = isinstance(given, AggregateRoot) and mutable_classes(owner.mapper)
+    parts = loaded_parts(owner) if is_mutable else []
+    for state in parts:
+        if mutable := mutable_attributes(state.class_):
+            mutable.copy_composites(state)  # merge() copies only columns
+    yield
+    for state in () if load else parts:
+        if state.key is not None and (merged := session.identity_map.get(state.key)) is not None:
+            copy_snapshots(state, attributes.instance_state(merged))
+
+
+def _flag_changes(states: Iterable[State]) -> _Unknown:
+    unknown = {}
+    for state in states:
+        instance = state.obj()  # keeps it alive meanwhile
+        mutable = mutable_attributes(state.class_)
+        if instance is None or mutable is None or state.was_deleted:
+            continue
+        if names := mutable.flag_changes(state):
+            unknown[state] = names
+    return unknown
+
+
+def _flag_columns(state: State, names: Iterable[str]) -> None:
+    if (instance := state.obj()) is not None:
+        for name in names:
+            attributes.flag_modified(instance, name)
+
+
+def _roots_of(session: Session, state: State) -> Iterable[State]:
+    found = ChangedRoots(session)
+    if (instance := state.obj()) is not None:
+        with session.no_autoflush:  # this may load a foreign key
+            found.add(instance)
+    return found.roots

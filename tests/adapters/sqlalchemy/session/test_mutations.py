@@ -1,0 +1,421 @@
+"""A value that is changed in place is stored like an assigned one."""
+
+import asyncio
+import copy
+import dataclasses
+import functools
+import gc
+import pickle
+import threading
+
+import attrs
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.mutable import MutableDict
+
+from pragmatic_ddd import Entity
+from pragmatic_ddd_app import (
+    AggregateRoot,
+    Application,
+    AsyncRepository,
+    DomainEvent,
+    Repository,
+    Versioned,
+)
+from pragmatic_ddd_orjson import ValueCodecs
+from pragmatic_ddd_sqlalchemy import ValueObjectType, stored_state
+from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
+
+
+class Changed(DomainEvent, name="mutations.changed"):
+    pass
+
+
+@dataclasses.dataclass
+class Size:
+    width: int
+    height: int
+
+    @functools.cached_property
+    def area(self):
+        return self.width * self.height
+
+
+@attrs.frozen
+class Label:
+    words: list[str]
+
+
+class Counter:
+    """Cannot be pickled or compared."""
+
+    def __init__(self, count):
+        self.count = count
+        self.lock = threading.Lock()
+
+
+class CounterType(sa.TypeDecorator):
+    impl = sa.Integer
+    cache_ok = True
+
+    def process_bind_param(self, value, dialect):
+        return value and value.count
+
+    def process_result_value(self, value, dialect):
+        return None if value is None else Counter(value)
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Crate(Base, Versioned, AggregateRoot, name="mutations.crate"):
+    __tablename__ = "crates"
+    id = orm.mapped_column(sa.String(10), primary_key=True)
+    tags = orm.mapped_column(sa.JSON, default=list)
+    codes = orm.mapped_column(
+        sa.ARRAY(sa.Integer).with_variant(sa.JSON, "sqlite", "mysql", "mariadb"), default=list
+    )
+    notes = orm.mapped_column(sa.JSON, default=list, deferred=True)
+    groups = orm.mapped_column(MutableDict.as_mutable(sa.JSON()), default=lambda: {"a": []})
+    lid = orm.mapped_column(sa.PickleType, default=lambda: Size(1, 1))
+    label = orm.mapped_column(
+        ValueObjectType(ValueCodecs().codec(Label)), default=lambda: Label([])
+    )
+    counter = orm.mapped_column(CounterType)
+    size: orm.Mapped[Size] = orm.composite(orm.mapped_column("width"), orm.mapped_column("height"))
+
+    def announce(self):
+        self.collect_event(Changed(aggregate_id=self.id))
+
+    def tag(self, tag):
+        self.tags.append(tag)
+        self.announce()
+
+    def change_everything(self):
+        for values in self.lists():
+            values.append(1)
+        self.label.words.append("a")
+        self.lid.width += 1
+        self.size.width += 1
+
+    def lists(self):
+        return [self.tags, self.codes, self.notes, self.groups["a"], self.bottles[0].marks]
+
+    def contents(self):
+        return self.lists(), self.label.words, self.lid.area, self.size.area
+
+
+UNCHANGED = ([[]] * 5, [], 1, 1)
+CHANGED = ([[1]] * 5, ["a"], 2, 2)
+
+
+class Bottle(Base):
+    __tablename__ = "bottles"
+    id = orm.mapped_column(sa.ForeignKey("crates.id"), primary_key=True)
+    marks = orm.mapped_column(sa.JSON, default=list)
+    crate = orm.relationship(Crate, backref=orm.backref("bottles", cascade="all, delete-orphan"))
+
+
+class Preference(Base):
+    __tablename__ = "preferences"
+    id = orm.mapped_column(sa.Integer, primary_key=True)
+    choices = orm.mapped_column(sa.JSON, default=list)
+
+
+class Page(Entity):
+    words: list[str]
+
+
+class Book(AggregateRoot, name="mutations.book"):
+    pages: list[Page]
+    word_counts: list[int]
+
+    def trigger_data_sync_hook(self):
+        self.word_counts.append(len(self.pages[0].words))
+
+
+books = sa.Table(
+    "books",
+    Base.metadata,
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("version", sa.Integer, nullable=False),
+    sa.Column("word_counts", sa.JSON),
+)
+pages = sa.Table(
+    "pages",
+    Base.metadata,
+    sa.Column("id", sa.ForeignKey("books.id"), primary_key=True),
+    sa.Column("words", sa.JSON),
+)
+Base.registry.map_imperatively(Page, pages)
+Base.registry.map_imperatively(
+    Book,
+    books,
+    version_id_col=books.c.version,
+    properties={"pages": orm.relationship(Page, cascade="all", lazy="selectin")},
+)
+
+
+def a_crate(crate_id="c", **values):
+    return Crate(id=crate_id, size=Size(1, 1), bottles=[Bottle()], **values)
+
+
+def an_app(engine):
+    return Application(engine, metadata=sa.MetaData(), events=[Changed], roles=[])
+
+
+@pytest.fixture
+def app(new_engine, database):
+    Base.metadata.create_all(database)
+    app = an_app(new_engine())
+    with app.session() as session, session.begin():
+        session.add(a_crate())
+    yield app
+    with database.begin() as connection:
+        for table in reversed(Base.metadata.sorted_tables):
+            connection.execute(sa.delete(table))
+
+
+@pytest.fixture
+def session(app):
+    with app.session() as session:
+        yield session
+
+
+@pytest.fixture
+def work(app):
+    with app.unit_of_work() as work:
+        yield work
+
+
+def stored(app, crate_id="c"):
+    with app.session() as session:
+        return session.get(
+            Crate, crate_id, options=[orm.undefer("*"), orm.selectinload(Crate.bottles)]
+        )
+
+
+def event_count(app):
+    return len(rows(app.engine, "SELECT id FROM outbox_message"))
+
+
+@on_every_database
+def test_every_kind_of_value_is_stored_with_its_event(app, session):
+    crate = session.get(Crate, "c")
+    crate.change_everything()
+    crate.announce()
+    session.commit()
+    assert (stored(app).contents(), crate.version, event_count(app)) == (CHANGED, 2, 1)
+
+
+def test_a_unit_of_work_needs_neither_an_event_nor_a_reference(app, work):
+    work.get(Crate, "c").change_everything()
+    gc.collect(1)
+    work.commit()
+    assert (stored(app).contents(), stored(app).version) == (CHANGED, 2)
+
+
+@pytest.mark.parametrize("expires", [True, False])
+def test_a_repository_tracks_its_aggregates_across_commits(app, session, expires):
+    session.expire_on_commit = expires
+    crate = Repository(Crate, session).find_by_id("c")
+    crate.change_everything()
+    session.commit()
+    assert stored(app).contents() == CHANGED
+    crate.tags.clear()
+    session.commit()
+    session.commit()
+    assert (stored(app).tags, stored(app).version) == ([], 3)
+
+
+def test_a_repository_without_an_outbox_saves_the_changes(app, database):
+    with orm.Session(database) as session, session.begin():
+        crate = session.get(Crate, "c")
+        crate.change_everything()
+        Repository(Crate, session).save(crate)
+    assert stored(app).contents() == CHANGED
+
+
+def test_reading_and_reverting_write_nothing(app, work):
+    crate = work.get(Crate, "c")
+    assert crate.contents() == UNCHANGED  # fills cached properties
+    crate.tags.append(1)
+    crate.tags.pop()
+    work.commit()
+    assert stored(app).version == 1
+
+
+def test_a_plain_session_leaves_an_aggregate_without_events_alone(app, session):
+    crate = session.get(Crate, "c")
+    crate.change_everything()
+    session.commit()
+    assert stored(app).contents() == UNCHANGED
+
+
+def test_other_models_are_not_tracked(app, work):
+    preference = Preference(id=1)
+    work.session.add(preference)
+    work.session.flush()
+    preference.choices.append(1)
+    work.commit()
+    assert rows(app.engine, "SELECT choices FROM preferences") == [("[]",)]
+    assert not sa.inspect(preference).info
+
+
+def test_values_can_be_changed_before_and_after_each_flush(app, work):
+    crate = a_crate("new", tags=[])
+    size = crate.size
+    work.add(crate)
+    for number in range(3):
+        size.width += 1
+        crate.tags += [number]
+        assert work.session.scalar(sa.select(Crate.width).filter_by(id="new")) == size.width
+    work.commit()
+    assert (stored(app, "new").tags, stored(app, "new").size) == ([0, 1, 2], Size(4, 1))
+
+
+def test_a_child_from_a_query_is_stored_with_an_event_of_its_root(app, session):
+    bottle = session.get(Bottle, "c")
+    bottle.marks.append(1)
+    session.get(Crate, "c").announce()
+    session.commit()
+    assert stored(app).bottles[0].marks == [1]
+
+
+@pytest.mark.parametrize("flushes", [True, False])
+def test_a_savepoint_rolls_back_only_its_own_changes(app, work, flushes):
+    crate = work.get(Crate, "c")
+    crate.change_everything()
+    crate.announce()
+    savepoint = work.session.begin_nested()
+    crate.change_everything()
+    if flushes:
+        work.session.flush()
+    savepoint.rollback()
+    work.commit()
+    assert (stored(app).contents(), event_count(app)) == (CHANGED, 1)
+
+
+def overwrite(session, _crate):
+    with session.no_autoflush:
+        session.get(Crate, "c", populate_existing=True)
+
+
+@pytest.mark.parametrize("flushes", [True, False])
+@pytest.mark.parametrize(
+    "discard",
+    [
+        lambda session, crate: session.refresh(crate),
+        lambda session, crate: session.expire(crate, ["tags"]),
+        lambda session, crate: session.expunge(crate),
+        lambda session, _: session.expire_all(),
+        overwrite,
+    ],
+)
+def test_a_change_and_its_event_are_discarded_together(app, session, discard, flushes):
+    crate = session.get(Crate, "c")
+    crate.tag("a")
+    if flushes:
+        session.flush()
+    discard(session, crate)
+    session.commit()
+    assert (stored(app).tags, event_count(app)) == ((["a"], 1) if flushes else ([], 0))
+
+
+def test_a_change_can_be_repeated_after_a_rollback(app, session):
+    crate = session.get(Crate, "c")
+    for end in (session.rollback, session.commit):
+        crate.tag("a")
+        session.flush()
+        end()
+    assert (stored(app).tags, event_count(app)) == (["a"], 1)
+
+
+@pytest.mark.parametrize("attach", ["add", "merge"])
+@pytest.mark.parametrize(
+    "carry", [lambda crate: crate, copy.deepcopy, lambda crate: pickle.loads(pickle.dumps(crate))]
+)
+def test_a_detached_aggregate_is_written_only_if_it_has_changed(app, carry, attach):
+    # SQLAlchemy itself takes a merged deferred column, or a deep-copied collection, for a change.
+    with app.session() as session:
+        unchanged = session.get(Crate, "c")
+    changed = stored(app)
+    changed.change_everything()
+    for crate, expected in [(unchanged, (UNCHANGED, 1)), (changed, (CHANGED, 2))]:
+        with app.unit_of_work() as work:
+            getattr(work.session, attach)(carry(crate))
+            work.commit()
+        assert (stored(app).contents(), stored(app).version) == expected
+
+
+def test_a_merge_without_a_query_keeps_the_change(app, session):
+    crate = stored(app)
+    crate.tag("a")
+    session.merge(crate, load=False)
+    session.commit()
+    assert (stored(app).tags, event_count(app)) == (["a"], 1)
+
+
+@pytest.mark.parametrize(
+    ("other_change", "expected"),
+    [
+        (lambda _: None, (1, 1)),
+        (Crate.announce, (2, 2)),
+        (lambda crate: crate.tags.append(1), (2, 2)),
+        (lambda crate: crate.bottles[0].marks.append(1), (2, 2)),
+    ],
+)
+def test_an_incomparable_value_is_written_only_with_another_change(
+    app, session, work, other_change, expected
+):
+    session.add(a_crate("new", counter=Counter(1)))
+    session.commit()
+    crate = work.get(Crate, "new")
+    crate.counter.count += 1
+    other_change(crate)
+    work.commit()
+    assert (stored(app, "new").counter.count, stored(app, "new").version) == expected
+
+
+def test_the_stored_state_lacks_the_change(work):
+    crate = work.get(Crate, "c")
+    crate.change_everything()
+    assert stored_state(crate).contents() == UNCHANGED
+
+
+@pytest.mark.parametrize("then", ["flush", "expire_all", "expunge_all", "begin_nested"])
+def test_a_large_transaction_compares_later_but_loses_nothing(app, work, then, monkeypatch):
+    monkeypatch.setattr(
+        "pragmatic_ddd_sqlalchemy.session.mutations._MAX_COMPARED_AT_EVERY_FLUSH", 0
+    )
+    work.get(Crate, "c").change_everything()
+    assert work.session.scalar(sa.select(Crate.tags)) == []
+    if savepoint := getattr(work.session, then)():
+        savepoint.rollback()
+    work.commit()
+    assert stored(app).contents() == CHANGED
+
+
+def test_an_imperative_child_and_a_hook_change_values_on_an_async_engine(app):
+    async def write_words():
+        engine = create_async_engine(app.engine.url.set(drivername="sqlite+aiosqlite"))
+        async_app = an_app(engine)
+        async with async_app.unit_of_work() as work:
+            work.add(Book(id=1, pages=[Page(id=1, words=[])], word_counts=[]))
+            await work.commit()
+        async with async_app.unit_of_work() as work:
+            (await work.get(Book, 1)).pages[0].words.append("a")
+            await work.commit()
+        async with async_app.session() as session, session.begin():
+            repository = AsyncRepository(Book, session)
+            book = await repository.find_by_id(1)
+            book.pages[0].words.append("b")
+            await repository.save(book)
+        await engine.dispose()
+
+    asyncio.run(write_words())
+    query = "SELECT version, word_counts, words FROM books, pages"
+    assert rows(app.engine, query) == [(3, "[0, 1, 2]", '["a", "b"]')]
