@@ -6,6 +6,7 @@ import importlib.metadata
 import os
 import re
 import signal
+import sys
 import tempfile
 from pathlib import Path
 
@@ -129,6 +130,13 @@ def _skip_or_fail(service: str) -> None:
     if servers.is_required(service):
         pytest.fail(reason, pytrace=False)
     pytest.skip(reason)
+
+
+@pytest.fixture(autouse=True)
+def _dismiss_unstored_events():
+    """The garbage collector must not report the events of an earlier test in this test's log."""
+    if unstored := sys.modules.get("pragmatic_ddd_sqlalchemy.session.unstored"):
+        unstored.dismiss_all()
 
 
 @pytest.fixture(autouse=True)

@@ -7,6 +7,7 @@ from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.message_context import current_events, with_headers
 from pragmatic_ddd.domain import Job
+from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.domain.typed_ids import (
     AnyId,
     id_text,
@@ -16,10 +17,9 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
 from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers, no_subscriber_error
 from pragmatic_ddd_app.wiring.arguments import checked_headers
+from pragmatic_ddd_app.wiring.awaiting import reject_await
 from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
-
-# A stored format: see ADR 0040.
-_TIMER_NAME = "job"  # a job replaces or cancels the timer with this name
+from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import JOB_TIMER, with_own_key
 
 
 def enqueue(
@@ -33,6 +33,7 @@ def enqueue(
     """Add a job to the session's transaction. It runs if and only if the session commits.
 
     With ``after`` or ``at``, it replaces the scheduled job with the same name and key, if any.
+    A job without a key replaces nothing.
 
     Args:
         session: A session, which may be async or scoped, or a unit of work. No statement is sent
@@ -51,6 +52,7 @@ def enqueue(
         ValueError: ``at`` has no time zone, the job is due in more than 100 years, or a header is
             invalid.
     """
+    reject_await("enqueue")
     sync_session = sync_session_of(session)
     _check_job(job)
     job = with_headers(job, checked_headers(headers))
@@ -70,11 +72,13 @@ def enqueue(
     recorder = outbox.recorder(sync_session)
     if after is not None or at is not None:
         recorder.schedule_event(
-            job.event_type, job.aggregate_id, job, name=_TIMER_NAME, after=after, at=at
+            job.event_type, job.aggregate_id, job, name=JOB_TIMER, after=after, at=at
         )
     elif _is_repetition(job):
         now = dt.datetime.now(dt.UTC)
-        recorder.write(outbox.encoding.encode_occurrence(job, now, aggregate_type=job.event_type))
+        message = outbox.encoding.encode_occurrence(job, now, aggregate_type=job.event_type)
+        # Under one generated key, copies would block each other, or with latest_only be skipped.
+        recorder.write(with_own_key(message) if is_default_job_key(job.aggregate_id) else message)
     else:
         recorder.record(job.event_type, job.aggregate_id, job)
 
@@ -93,11 +97,12 @@ def cancel_job(session: SessionOrUnitOfWork, job_class: type[Job], key: AnyId) -
         TypeError: An argument has the wrong type.
         UnitOfWorkError: The session has no outbox, or the application lacks ``durable=True``.
     """
+    reject_await("cancel_job")
     sync_session = sync_session_of(session)
     _check_job_class(job_class)
     reject_in_read_model("cancel a job")
     recorder = outbox_of(sync_session).recorder(sync_session)
-    recorder.cancel_scheduled_event(job_class.event_type, _key_as_text(key), _TIMER_NAME)
+    recorder.cancel_scheduled_event(job_class.event_type, _key_as_text(key), JOB_TIMER)
 
 
 def _is_repetition(job: Job) -> bool:

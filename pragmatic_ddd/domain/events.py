@@ -187,6 +187,11 @@ def default_job_key(event_id: str) -> str:
     return f"no-key:{event_id}"
 
 
+def is_default_job_key(key: str) -> bool:
+    """Return whether a key was generated, for this job or for the one that it is a copy of."""
+    return key.startswith(default_job_key(""))
+
+
 def _default_key(job: DomainEvent) -> str:
     event_id = getattr(job, "event_id", None)  # a subclass that redeclares it has none yet
     if event_id and len(key := default_job_key(event_id)) <= MAX_ID_LENGTH:

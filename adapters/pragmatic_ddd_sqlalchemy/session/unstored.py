@@ -76,7 +76,7 @@ def report_abandoned(session: "OutboxSession") -> None:
     work = session.outbox_work
     if work.may_have_unstored and _is_reportable(session):
         warn_unstored(_names(work, _aggregates(work)), f"{_ABANDONED}: {_advice(work)}")
-        work.dismiss_unstored()
+    work.dismiss_unstored()
 
 
 def report_unit_of_work(session: "OutboxSession", registered: Iterable[AggregateRoot]) -> None:
@@ -102,6 +102,16 @@ def stop_watching(aggregate: AggregateRoot) -> None:
         return
     if watch is not None:
         watch.is_dismissed = True
+
+
+def dismiss_all() -> None:
+    """Report nothing that has been raised in this process so far."""
+    for reference in _watched.valuerefs():
+        owner = reference()
+        if isinstance(owner, _DetachedEvents):
+            owner.is_dismissed = True
+        elif owner is not None:
+            owner.outbox_work.dismiss_unstored()
 
 
 class _DetachedEvents:
@@ -136,16 +146,14 @@ def _register_exit_report() -> None:
 
 
 def _report_at_exit() -> None:
-    has_crashed = hasattr(sys, "last_value")  # set by an unhandled exception
+    if hasattr(sys, "last_value"):  # set by an unhandled exception
+        dismiss_all()
     for reference in _watched.valuerefs():  # a snapshot, because daemon threads are still running
         owner = reference()
         if isinstance(owner, _DetachedEvents):
-            owner.is_dismissed |= has_crashed
             owner.report()
         elif owner is not None:
-            if not has_crashed:
-                report_abandoned(owner)
-            owner.outbox_work.dismiss_unstored()
+            report_abandoned(owner)
 
 
 def _is_reportable(session: "OutboxSession") -> bool:

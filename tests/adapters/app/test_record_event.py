@@ -170,3 +170,65 @@ def test_an_invalid_header_is_rejected_before_an_aggregate_collects_the_event(se
     with pytest.raises(TypeError, match=r"headers\['tenant'\] must be a string"):
         record_event(session, ticket, step(7), headers={"tenant": 7})
     assert not ticket.triggered_events
+
+
+def stored_labels(database):
+    payloads = rows(database, "SELECT payload FROM outbox_message ORDER BY id")
+    return [json.loads(payload)["label"] for (payload,) in payloads]
+
+
+@pytest.mark.parametrize("mapped_class", [Person, Ticket])
+@pytest.mark.parametrize("forget", ["expunge", "expire", "refresh"])
+def test_the_event_is_stored_in_order_whatever_happens_to_its_object(
+    session, database, mapped_class, forget
+):
+    session.add(mapped_class(id=1))
+    session.commit()
+    for label in ("unwritten", "written", "last"):
+        instance = session.get_one(mapped_class, 1)
+        record_event(session, instance, step(1, label))
+        if label == "written":
+            session.add(Person(id=2))
+            session.flush()
+        orm.attributes.flag_dirty(instance)
+        getattr(session, forget)(instance)
+    session.commit()
+    session.merge(instance)
+    session.commit()
+
+    assert stored_labels(database) == ["unwritten", "written", "last"]
+
+
+@pytest.mark.parametrize("mapped_class", [Person, Ticket])
+def test_a_rollback_discards_the_event_of_a_new_object(session, database, mapped_class):
+    instance = mapped_class(id=1)
+    for is_flushed in (False, True):
+        for ending in ("savepoint", "rollback"):
+            transaction = session.begin_nested() if ending == "savepoint" else session
+            session.add(instance)
+            record_event(session, instance, step(1, ending))
+            if is_flushed:
+                session.flush()
+            transaction.rollback()
+    session.add(instance)
+    record_event(session, instance, step(1, "committed"))
+    session.commit()
+
+    assert stored_labels(database) == ["committed"]
+
+
+def test_collected_events_still_follow_their_aggregate(session, database):
+    ticket = Ticket(id=1)
+    session.add(ticket)
+    ticket.collect_event(step(1, "collected"))
+    record_event(session, ticket, step(1, "rolled back"))
+    session.rollback()
+    session.add(ticket)
+    record_event(session, ticket, step(1, "recorded"))
+    session.expunge(ticket)
+    session.commit()
+    assert stored_labels(database) == ["recorded"]
+
+    session.add(ticket)
+    session.commit()
+    assert stored_labels(database) == ["recorded", "collected"]

@@ -1,3 +1,4 @@
+import contextlib
 import logging
 from typing import Any
 
@@ -45,6 +46,23 @@ def test_a_publish_failure_is_logged_and_does_not_fail_the_commit(
         record.getMessage()
         == f"publishing failed and there is no outbox, so these events are lost: {', '.join(lost)}"
     )
+
+
+@pytest.mark.parametrize(
+    ("ending", "is_reported"),
+    [("", True), ("commit", True), ("rollback", False), ("try_commit", False), ("raise", False)],
+)
+def test_an_event_without_a_later_commit_is_reported(shop, caplog, ending, is_reported):
+    order = Order.place("o1", "cup")
+    with contextlib.suppress(KeyError), shop.work() as work:
+        work.add(order)
+        if ending == "raise":
+            raise KeyError
+        if ending:
+            getattr(work, ending)()
+        order.pay()
+
+    assert ("event unit.order.paid" in caplog.text) is is_reported
 
 
 def test_it_cannot_join_an_open_transaction(shop: Shop) -> None:

@@ -1,0 +1,148 @@
+"""Keeps a scheduled job from silently replacing an unrelated one.
+
+A job's key identifies its timer. But copies of a job without a key share the generated one, and
+tenants with separate schemas may use the same ids as keys.
+"""
+
+import contextlib
+import json
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.domain.events import default_job_key, is_default_job_key
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports.timers import TimerChange
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import Values
+
+if TYPE_CHECKING:
+    from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+
+
+_logger = logging.getLogger(__name__)
+
+# A stored format: see ADR 0040.
+JOB_TIMER = "job"  # a job replaces or cancels the timer with this name
+
+_KEYS_PER_QUERY = 500
+
+
+class ScheduledJobs:
+    """The rules for the timers of jobs.
+
+    Attributes:
+        propagate: The headers that tell tenants apart.
+    """
+
+    def __init__(self, timers: "TimerRows") -> None:
+        self.propagate: Sequence[str] = ()
+        self._timers = timers
+        self._reported: set[str] = set()
+
+    def add_without_replacing(self, connection: sa.Connection, rows: Sequence[Values]) -> None:
+        """Insert jobs without a key. One whose generated key is taken gets a new one.
+
+        Inserting before reading also detects a copy in a concurrent transaction.
+        """
+        if not rows:
+            return
+        timers = self._timers
+        timers.put(connection, rows, replace=False)
+        stored_ids = self._read(connection, "message_id", [row["owner_key"] for row in rows])
+        repeated = []
+        for row in rows:
+            if stored_ids.get(row["owner_key"]) != row["message_id"]:
+                key = default_job_key(str(row["message_id"]))
+                owner_key = timers.key_of((str(row["aggregate_type"]), key))
+                repeated.append({**row, "aggregate_id": key, "owner_key": owner_key})
+        timers.put(connection, repeated)
+
+    def check_tenants(self, connection: sa.Connection, changes: Sequence[TimerChange]) -> None:
+        """Warn once for each class of job that replaces the job of another tenant."""
+        if not (self.propagate and connection.get_execution_options().get("schema_translate_map")):
+            return
+        jobs = [
+            (self._timers.key_of(change.owner), job)
+            for change in changes
+            if (job := _job_in(change)) is not None
+            and not is_default_job_key(job.aggregate_id)
+            and job.event_type not in self._reported
+        ]
+        stored = self._read(connection, "headers", [owner_key for owner_key, _ in jobs])
+        waiting = {owner_key: _parsed_headers(text) for owner_key, text in stored.items()}
+        for owner_key, job in jobs:
+            self._compare(job, waiting.get(owner_key, {}))
+            waiting[owner_key] = job.headers
+
+    def _compare(self, job: OutboxMessage, replaced: Mapping[str, str]) -> None:
+        for header in self.propagate:
+            values = {job.headers.get(header), replaced.get(header)} - {None}
+            if len(values) > 1 and job.event_type not in self._reported:
+                self._reported.add(job.event_type)
+                _logger.warning(
+                    "job %s with the key %r replaces a waiting job that has another value in the "
+                    "header %r. All tenants share the keys of jobs: include the tenant in the key, "
+                    'as in aggregate_id=f"{tenant}/{id}"',
+                    job.event_type,
+                    job.aggregate_id,
+                    header,
+                )
+
+    def _read(
+        self, connection: sa.Connection, column: str, owner_keys: Sequence[object]
+    ) -> dict[object, str | None]:
+        """Return a column of the waiting jobs, by ``owner_key``."""
+        columns = self._timers.tables.timers.c
+        query = sa.select(columns.owner_key, columns[column]).where(columns.name == JOB_TIMER)
+        found: dict[object, str | None] = {}
+        for start in range(0, len(owner_keys), _KEYS_PER_QUERY):
+            batch = owner_keys[start : start + _KEYS_PER_QUERY]
+            rows = connection.execute(query.where(columns.owner_key.in_(batch)))
+            found.update((owner_key, value) for owner_key, value in rows)
+        return found
+
+
+def with_distinct_keys(changes: Sequence[TimerChange]) -> Iterator[TimerChange]:
+    """Yield a transaction's changes, with a new key for each repetition of a job without a key."""
+    taken: set[tuple[str, str]] = set()
+    for change in changes:
+        job = _job_in(change)
+        if job is None or not is_default_job_key(job.aggregate_id):
+            taken.discard(change.owner)  # a cancellation frees the key
+            yield change
+        elif change.owner in taken:
+            job = with_own_key(job)
+            yield attrs.evolve(change, owner=(job.event_type, job.aggregate_id), message=job)
+        else:
+            taken.add(change.owner)
+            yield change
+
+
+def with_own_key(job: OutboxMessage) -> OutboxMessage:
+    """Return a job without a key under a generated key that none of its copies has."""
+    return attrs.evolve(job, aggregate_id=default_job_key(job.message_id))
+
+
+def owners_to_keep(changes: Sequence[TimerChange]) -> set[tuple[str, str]]:
+    """Return the owners whose stored timers these changes must not replace."""
+    owners = {change.owner for change in changes if _job_in(change) is not None}
+    cancelled = {change.owner for change in changes if change.message is None}
+    return {owner for owner in owners - cancelled if is_default_job_key(owner[1])}
+
+
+def _job_in(change: TimerChange) -> OutboxMessage | None:
+    message = change.message
+    if message is None or change.name != JOB_TIMER or message.event_type != change.owner[0]:
+        return None
+    return message
+
+
+def _parsed_headers(text: str | None) -> Mapping[str, str]:
+    """Parse stored headers. An unreadable row must not fail the commit that replaces it."""
+    with contextlib.suppress(ValueError):
+        if isinstance(headers := json.loads(text or "{}"), dict):
+            return {name: str(value) for name, value in headers.items()}
+    return {}
