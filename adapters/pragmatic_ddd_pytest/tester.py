@@ -32,6 +32,7 @@ from pragmatic_ddd.ports import StoredMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd_app import Application
+from pragmatic_ddd_app.declarations.broadcast_order import broadcast_warnings
 from pragmatic_ddd_app.declarations.subscription import subscribed_names
 from pragmatic_ddd_app.handlers.context import HandlerContext
 from pragmatic_ddd_app.runtime.waiting import progress_of
@@ -47,6 +48,7 @@ from pragmatic_ddd_pytest.lifecycle import (
 )
 from pragmatic_ddd_pytest.read_models import OrderCheck
 from pragmatic_ddd_pytest.rows import RecordedRows
+from pragmatic_ddd_pytest.sequences import RedirectedSequences
 from pragmatic_ddd_pytest.waiting import DeliveringEventWaiter
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
 from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on, can_await, running_loop
@@ -360,6 +362,7 @@ class OutboxTester:
             )
         self._rows.connection = inner
         self._cleanup.enter_context(sessions_joined_to(inner))
+        self._redirect_sequences(inner.engine, inner)
 
     def close(self) -> None:
         """Delete the undelivered events and restore the application. The fixture calls it."""
@@ -374,7 +377,10 @@ class OutboxTester:
         wiring = self._lifecycle.wiring
         enter = self._cleanup.enter_context
         enter(replacing_lifecycle(self._app, self._lifecycle))
+        own_engine = wiring.engine
         enter(using_engine(self._app, wiring, engine))
+        if wiring.engine is not own_engine:
+            self._redirect_sequences(own_engine, wiring.engine)
         enter(lost_events_reported())
         enter(self._rows.recording())
         if self._subscriptions.durable is not None:
@@ -383,6 +389,16 @@ class OutboxTester:
         messenger = cast("ApplicationMessenger", self._app.messenger)
         self._cleanup.callback(setattr, messenger, "replacement", messenger.replacement)
         messenger.replacement = self._messenger
+
+    def _redirect_sequences(self, source: sa.Engine, target: sa.Engine | sa.Connection) -> None:
+        loop = running_loop() if source.dialect.is_async else None
+
+        def run(work: Callable[[], int]) -> int:
+            if loop is not None and loop.is_running():  # an async test has started this thread
+                return call_on(loop, greenlet_spawn(work))
+            return self._run("next_id", work)
+
+        self._cleanup.enter_context(RedirectedSequences(target=target, run=run).replacing(source))
 
     def _durable_for(self, feature: str) -> DurableDeliveries:
         if self._durable is None:
@@ -571,6 +587,8 @@ class OutboxTester:
         context = self._handler_context()
         if self._durable is not None:
             self._subscriptions.read_models()  # checks their tables, as a start does
+            for problem in broadcast_warnings(self._subscriptions.declared):
+                context.side_effects.warn_once(str(problem), problem)
             self._durable.subscribe(context, self._subscriptions.declared)
             return self._durable
         registry = SubscriberRegistry()

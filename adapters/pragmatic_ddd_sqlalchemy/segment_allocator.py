@@ -30,6 +30,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, as_sync_e
 from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await, running_loop, sleep
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
 from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
+from pragmatic_ddd_sqlalchemy.connections.redirects import effective_engine, redirect_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
 from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
@@ -71,6 +72,7 @@ class SqlAlchemySegmentAllocator:
     )
     _writers: SqliteWriters | None = attrs.field(default=None, init=False, repr=False)
     _parent_pool: sa.Pool | None = attrs.field(default=None, init=False, repr=False)
+    _first_ids: dict[str, int] = attrs.field(factory=dict, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         refuse_unsafe(self.engine)
@@ -107,6 +109,9 @@ class SqlAlchemySegmentAllocator:
         check_count("first", first)
         if first > MAX_ID:
             raise ValueError(f"first must be at most {MAX_ID}, got {first}")
+        self._first_ids[sequence] = first
+        if self._take_in_test(sequence, 0) is not None:
+            return
         self._in_own_transaction(
             sequence, lambda connection: self._insert(connection, sequence, first)
         )
@@ -114,6 +119,8 @@ class SqlAlchemySegmentAllocator:
     def allocate(self, sequence: str, *, size: int) -> IdSegment:
         check_non_blank("sequence", sequence)
         check_count("size", size)
+        if ids := self._take_in_test(sequence, size):
+            return IdSegment(sequence, ids[0], ids[-1])
         return self._in_own_transaction(
             sequence, lambda connection: self._reserve(connection, sequence, size)
         )
@@ -135,6 +142,18 @@ class SqlAlchemySegmentAllocator:
                 "in await run_sync(ids.next_id)"
             )
         return sleep
+
+    def _take_in_test(self, sequence: str, count: int) -> range | None:
+        """Return ids from a tester's database, if it replaces this one. Generators call it too."""
+        redirect = redirect_of(self.engine)
+        if redirect is None:
+            return None
+        self.yielding_sleep()  # rejects a call that would block the loop, as in production
+        # A suite's own database lacks the sequences that migrations or imports have created.
+        default = None if effective_engine(self.engine) is self.engine else 1
+        first = self._first_ids.get(sequence, default)
+        lowest = redirect.take_ids(self.table, sequence, count, first)
+        return range(lowest, lowest + count)
 
     def _insert(self, connection: sa.Connection, sequence: str, first: int) -> None:
         if self._last_id(connection, sequence) is None:

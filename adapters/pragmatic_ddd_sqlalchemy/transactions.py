@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, se
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, limits_of
 from pragmatic_ddd_sqlalchemy.connections.local_settings import relies_on_transactions
 from pragmatic_ddd_sqlalchemy.connections.mysql_sessions import MySqlSession
+from pragmatic_ddd_sqlalchemy.connections.redirects import effective_engine
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.sqlite_maintenance import (
     WriteAttemptedError,
@@ -125,7 +126,7 @@ class SqlAlchemyTransactionOperations:
 
     def _begin(self, work: Callable[[], T]) -> T:
         with translated():
-            connection = self.engine.connect()
+            connection = effective_engine(self.engine).connect()
         try:
             return self._run(_OpenTransaction(connection), work)
         finally:

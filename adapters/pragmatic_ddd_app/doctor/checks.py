@@ -35,6 +35,7 @@ from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import ConsumerLag, OutboxMode
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_app.administration import Administration
+from pragmatic_ddd_app.declarations.broadcast_order import broadcast_warnings
 from pragmatic_ddd_app.declarations.dependency_warnings import dependency_warnings
 from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_app.doctor.comparison import StoredWorkComparison
@@ -219,6 +220,7 @@ class ApplicationChecks:
         if (durable := self.subscriptions.durable) is None:
             yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
         else:
+            yield from broadcast_warnings(self.consumers)
             yield from self._pool_problems(durable.tables.deliveries)
         yield from inbox_problems(self.subscriptions.inbox_uses(self.roles), self.database)
         if (jobs := self.subscriptions.jobs) is not None:

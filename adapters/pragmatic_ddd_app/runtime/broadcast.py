@@ -14,6 +14,7 @@ from pragmatic_ddd.ports import (
     Receipt,
 )
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
+from pragmatic_ddd_app.handlers.side_effects import note_broadcast
 from pragmatic_ddd_app.runtime.lifecycle import Lifecycle
 from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await, running_loop
 
@@ -38,6 +39,9 @@ class ApplicationMessenger:
                 "a broadcast would block the event loop: send it from a plain def subscriber, or "
                 "with asyncio.to_thread()"
             )
+        subscriptions = self.lifecycle.subscriptions
+        if subscriptions.durable is not None:
+            note_broadcast(topic, envelope.aggregate_type, subscriptions.declared)
         headers = {**inherited_headers(), **self.trace_headers(), **envelope.headers}
         messenger = self.replacement or self._broker_messenger()
         return messenger.send(topic, attrs.evolve(envelope, headers=headers))

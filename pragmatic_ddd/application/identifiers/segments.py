@@ -8,6 +8,7 @@ order. Ids that are reserved but unused when a process exits leave a permanent g
 """
 
 import datetime as dt
+import inspect
 import logging
 import threading
 import time
@@ -80,12 +81,16 @@ class SegmentIdGenerator:
     _fetch: _Fetch | None = attrs.field(init=False, repr=False)
     _backoff_until: float = attrs.field(init=False, repr=False)
     _yielding_sleep: Callable[[], _Sleep | None] = attrs.field(init=False, repr=False)
+    _take_in_test: Callable[[str, int], range | None] = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         check_non_blank("sequence", self.sequence)
         check_count("segment_size", self.segment_size)
         # Optional: an allocator on an async engine has it, for callers on an event loop.
         self._yielding_sleep = getattr(self.allocator, "yielding_sleep", lambda: None)
+        # Also optional. A test's ids bypass the segments, which outlive the test's database.
+        take = getattr(self.allocator, "_take_in_test", None)
+        self._take_in_test = take if inspect.ismethod(take) else lambda *_: None  # not a Mock's
         self._reset()
         reset_in_child(self._reset)
 
@@ -106,6 +111,8 @@ class SegmentIdGenerator:
             UnknownIdSequenceError: The sequence is unknown to the allocator.
             IdSequenceExhaustedError: The sequence has reached its maximum.
         """
+        if test_ids := self._take_in_test(self.sequence, 1):
+            return test_ids[0]
         with self._changed:
             self._wait_for_ids(1)
             number = self._take()
@@ -121,6 +128,8 @@ class SegmentIdGenerator:
             ValueError: ``count`` is negative.
         """
         check_count("count", count, minimum=0)
+        if (test_ids := self._take_in_test(self.sequence, count)) is not None:
+            return list(test_ids)
         with self._changed:
             self._wait_for_ids(count)
             numbers = [self._take() for _ in range(count)]
@@ -138,6 +147,8 @@ class SegmentIdGenerator:
             ValueError: ``count`` is less than 1.
         """
         check_count("count", count)
+        if self._take_in_test(self.sequence, 0) is not None:
+            return
         with self._changed:
             self._wait_for_ids(count)
 

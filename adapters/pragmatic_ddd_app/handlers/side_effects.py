@@ -1,0 +1,105 @@
+"""Warns of a handler's effects that escape its transaction or its order.
+
+Released programs rely on both, so neither can be rejected.
+"""
+
+import logging
+from collections.abc import Sequence
+from contextvars import ContextVar
+from typing import cast
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import ORMExecuteState, Session
+
+from pragmatic_ddd.application.broadcast import BroadcastSubscriber
+from pragmatic_ddd.application.inbox.by_state import StateSubscriber
+from pragmatic_ddd_app.declarations.broadcast_order import order_problem
+from pragmatic_ddd_app.declarations.subscription import Subscription
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+
+_logger = logging.getLogger(__name__)
+
+_WRITING_SQL = ("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE")
+
+
+@attrs.define(eq=False)
+class SideEffects:
+    """What the handlers of one application have done so far. Thread-safe.
+
+    Attributes:
+        senders: The subscribers that have broadcast, by topic and aggregate type.
+    """
+
+    senders: dict[tuple[str, str], set[str]] = attrs.field(factory=dict)
+    _reported: dict[object, object] = attrs.field(factory=dict)
+
+    def warn_once(self, subject: object, problem: object) -> None:
+        """Log the first problem with this subject."""
+        mark = object()
+        if self._reported.setdefault(subject, mark) is mark:
+            _logger.warning("%s", problem)
+
+
+running_handler: ContextVar[tuple[Subscription, SideEffects] | None] = ContextVar(
+    "running_handler", default=None
+)
+"""The handler that is being called, if it is durable or has a transaction."""
+
+
+def watch_separate_commit(new_session: Session | AsyncSession) -> None:
+    """Warn if a unit of work that a handler has opened itself commits a change."""
+    running = running_handler.get()
+    # A StateSubscriber owns its transaction, and recognizes a repetition by the stored state.
+    if running is None or isinstance(running[0].handler, StateSubscriber):
+        return
+    subscription, effects = running
+    session = new_session.sync_session if isinstance(new_session, AsyncSession) else new_session
+    has_written = False
+    is_committed = False
+
+    def note_write(*_: object) -> None:
+        nonlocal has_written
+        has_written = True
+
+    def note_statement(state: ORMExecuteState) -> None:
+        statement = state.statement
+        text = statement.text if isinstance(statement, sa.TextClause) else ""
+        if statement.is_dml or text.lstrip().upper().startswith(_WRITING_SQL):
+            note_write()
+
+    def note_commit(_: Session) -> None:
+        nonlocal is_committed
+        is_committed = not session.in_nested_transaction()
+
+    def report(*_: object) -> None:
+        if is_committed and (has_written or cast("OutboxSession", session).outbox_work.committed):
+            effects.warn_once(
+                subscription.name,
+                f"subscriber {subscription.name!r} has committed app.unit_of_work() in a separate "
+                "transaction, so each retry or redelivery repeats the change: take the session or "
+                "the unit of work as a parameter, and run commands with commands_in(session). To "
+                "commit separately on purpose, use app.session()",
+            )
+
+    sa.event.listen(session, "after_flush", note_write)
+    sa.event.listen(session, "do_orm_execute", note_statement)
+    sa.event.listen(session, "after_commit", note_commit)
+    sa.event.listen(session, "after_transaction_end", report)
+
+
+def note_broadcast(topic: str, aggregate_type: str, durable: Sequence[Subscription]) -> None:
+    """Check the order of the broadcasts that handlers send themselves, which no start can see."""
+    running = running_handler.get()
+    if running is None:
+        return
+    subscription, effects = running
+    names = effects.senders.setdefault((topic, aggregate_type), set())
+    if subscription.name in names:
+        return
+    names.add(subscription.name)
+    senders = [sender for sender in durable if sender.name in names]
+    is_checked = all(isinstance(sender.handler, BroadcastSubscriber) for sender in senders)
+    if not is_checked and (problem := order_problem(topic, aggregate_type, senders)):
+        effects.warn_once((topic, aggregate_type), problem)
