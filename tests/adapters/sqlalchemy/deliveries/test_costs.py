@@ -118,7 +118,8 @@ def test_statements_for_a_batch_that_is_claimed_later(warm_store, engine):
         assert len(queues) == 3
         warm_store.release(queues)
 
-    expected = {"postgresql": 3, "mysql": 18, "sqlite": 18}
+    # SQLite reads before it takes the write lock for a claim.
+    expected = {"postgresql": 3, "mysql": 18, "sqlite": 21}
     assert count_statements(engine, store_claim_and_release) == expected[engine.dialect.name]
 
 
