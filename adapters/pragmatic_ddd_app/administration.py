@@ -13,6 +13,7 @@ from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.declarations.subscription import subscribed_names
+from pragmatic_ddd_app.registry.durable import local_group
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
@@ -51,7 +52,9 @@ class Administration:
                 tables=durable.tables,
                 slow_after=ConsumerConfig.bind(self.wiring.settings).slow_handler_threshold,
             )
-        group = manager.intake_group if offers(manager, IStoresMessages) else store.table.name
+        group: str | None = local_group(self.wiring)
+        if offers(manager, IStoresMessages):
+            group = manager.intake_group
         tables = standalone_tables(store.table.schema)
         return SubscriberOperations(store, group=group or "", tables=tables)
 

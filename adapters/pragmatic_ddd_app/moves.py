@@ -28,6 +28,7 @@ class ApplicationMoves:
             raise SubscriptionError(
                 "expected an application with durable=True and, if it has a broker, a group"
             )
+        self.has_broker = app._messaging.has_broker  # noqa: SLF001  # same package
         self._tables = durable.tables
         self._retention = durable.config.retention
         self._group = durable.group

@@ -61,9 +61,7 @@ def move(
     *,
     from_group: Annotated[
         str,
-        typer.Option(
-            metavar="OLD", help="The former group. Without a broker, the outbox table's name."
-        ),
+        typer.Option(metavar="OLD", help="The former group, as `doctor` reports it."),
     ],
     merge: Merge = False,
     force: Force = False,
@@ -78,7 +76,7 @@ def move(
     """
     with _opened(app, "subscribers move") as moves:
         change = moves.from_group(from_group, may_merge=merge, force=force)
-        if from_group != change.store.table.name:
+        if moves.has_broker and from_group != change.store.table.name:
             print_remark(
                 f"this command changes only the database: on the broker, group {change.group} "
                 f"does not continue where group {from_group} stopped"

@@ -102,7 +102,7 @@ def catalogue_of(app: Application[Any]) -> Catalogue:
     # The name may be the source: a URI, which can have a host, credentials or a query.
     plain_name = re.fullmatch(r"(?!.*//)[\w./:-]+", app.service_name or "")
     return Catalogue(
-        service=messaging.group or (plain_name[0] if plain_name else "Events"),
+        service=plain_name[0] if plain_name else messaging.group or "Events",
         group=messaging.group,
         broker=getattr(messaging.inspected, "config_prefix", ""),
         has_broker=messaging.has_broker,

@@ -93,7 +93,8 @@ class StoredWorkComparison:
         self._timers = administration.timer_rows()
         self._tables = self._timers.tables
         self._group = administration.subscribers().group or ""
-        self._group_without_broker = self._wiring.store.table.name
+        # The plain constructor's group without a broker, which only this outbox can have used.
+        self._outbox_group = self._wiring.store.table.name
         self._names = {subscription.name for subscription in subscriptions}
         registrations = durable.registrations(subscriptions) if durable else ()
         self._declared = {key_of(registration): registration for registration in registrations}
@@ -195,10 +196,13 @@ class StoredWorkComparison:
             return []
         if not self._has_table(connection, self._tables.subscriptions):
             return []
+        names = [self._group]
+        if self._durable or self._wiring.messaging.service:
+            names.append(self._outbox_group)
         groups = stored_work.find_groups(
             connection,
             self._tables,
-            names=[self._group, self._group_without_broker] if self._durable else [self._group],
+            names=names,
             subscribers=self._names if self._durable else (),
         )
         own = groups.get(self._group)
@@ -207,7 +211,7 @@ class StoredWorkComparison:
     def _is_former(self, group: Group, own: Group | None) -> bool:
         if group.name in self._elsewhere:
             return False
-        if group.name == self._group_without_broker:
+        if group.name == self._outbox_group:
             return True
         # Groups that run at the same time are different services with a subscriber name in common.
         return not (own is not None and _is_served(own) and _is_served(group))
@@ -227,7 +231,7 @@ class StoredWorkComparison:
                 )
 
     def _in_former_group(self, connection: sa.Connection, group: Group) -> Iterator[Mismatch]:
-        has_same_outbox = group.name == self._group_without_broker
+        has_same_outbox = group.name == self._outbox_group
         present_group = f"group {self._group}" if self._group else "no group"
         for name in group.subscribers:
             if name not in self._names and (name in self._elsewhere or not has_same_outbox):

@@ -14,7 +14,7 @@ from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsStartPositions
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain import Job
-from pragmatic_ddd.errors import PragmaticError, SubscriptionError
+from pragmatic_ddd.errors import ConfigurationError, PragmaticError, SubscriptionError
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.wiring.messaging import Messaging
@@ -60,6 +60,7 @@ class JobSubscribers:
         self._messaging = messaging
         self._lock = threading.Lock()
         self._checked: set[str] = set()  # subscribers are never removed
+        self._is_group_checked = False
         # The monotonic time until which each subscription is known to exist.
         self._exists_until: dict[tuple[str, str], float] = {}
         # Shared by all commits, because it keeps its compiled statements.
@@ -84,6 +85,7 @@ class JobSubscribers:
         if all(now < self._exists_until.get(key, now) for key in map(key_of, registrations)):
             return
         with translated(connection, self._setup.tables.subscriptions):
+            self._check_group(connection)
             ages = self._rows.add_missing(connection, registrations)
         if is_joined:  # an earlier commit in the same transaction may have inserted the rows
             return
@@ -118,6 +120,12 @@ class JobSubscribers:
         """Log the ``warnings``. Call it before the consumer starts and gets a position."""
         for problem in self.warnings(asks_broker=asks_broker):
             _logger.warning("%s", problem)
+
+    def _check_group(self, connection: sa.Connection) -> None:
+        """Repeat the start's check of the group, because a process can enqueue without starting."""
+        if not self._is_group_checked and (problems := self._setup.group_problems(connection)):
+            raise ConfigurationError(list(map(str, problems)))
+        self._is_group_checked = True
 
     def _start_advice(self) -> str:
         broker = getattr(self._messaging.inspected, "config_prefix", "")

@@ -24,7 +24,7 @@ from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed
 from pragmatic_ddd_app.handlers.context import HandlerContext, name_in
 from pragmatic_ddd_app.handlers.table_ownership import SHARED_TABLE_FIX, shared_tables
 from pragmatic_ddd_app.middleware import Middleware, checked_middleware
-from pragmatic_ddd_app.registry.durable import DurableSetup
+from pragmatic_ddd_app.registry.durable import DurableSetup, local_group
 from pragmatic_ddd_app.registry.format_checks import (
     java_warnings,
     subscriber_problem,
@@ -191,7 +191,7 @@ class Subscriptions:
     def warn_of_missing_routers(self, roles: Collection[str]) -> None:
         """Log a warning if no event of a process with these roles would reach a subscriber."""
         messaging = self._messaging
-        if "consume" not in roles or messaging.has_broker:
+        if "consume" not in roles or messaging.has_broker or not messaging.events:
             return
         if not (self.declared or messaging.inspected.subscribers()):
             _logger.warning(
@@ -236,7 +236,7 @@ class Subscriptions:
             *dependency_warnings(self.run_by(roles, excluded), self.declared),
         ):
             _logger.warning("%s", problem)
-        if "consume" in roles and self._messaging.group and not self.declared:
+        if "consume" in roles and self._messaging.has_chosen_group and not self.declared:
             _logger.warning(
                 "group %s has no subscriber, so this process consumes nothing: pass its routers "
                 "as Application(routers=[...]), import the modules that use @app.subscriber, or "
@@ -282,7 +282,12 @@ class Subscriptions:
 
     def inbox_uses(self, roles: Collection[str]) -> list[InboxUse]:
         """Return the tables in which these roles record their consumer group."""
-        return inbox_uses(self.run_by(roles), self.context, self._messaging.group)
+        group = self._messaging.group
+        own_group = local_group(self._wiring)
+        # Otherwise a service would take its own records for another's once it has a broker.
+        if not self._messaging.has_broker and own_group != self._wiring.store.table.name:
+            group = own_group
+        return inbox_uses(self.run_by(roles), self.context, group)
 
     def topics(self, roles: Collection[str], *, published: bool) -> list[str]:
         """Return the topics that these roles consume, and optionally those of all events."""
