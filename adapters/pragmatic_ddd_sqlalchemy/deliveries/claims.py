@@ -37,7 +37,13 @@ from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
 from pragmatic_ddd_sqlalchemy.deliveries.queues import SHUTDOWN_TOKEN, QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names, time_text
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
+    BatchSql,
+    as_rows,
+    column_names,
+    time_parameter,
+    time_text,
+)
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     ClaimRow,
@@ -444,13 +450,12 @@ class Claimer:
         if (query := self._queries.get((text, len(names)))) is None:
             listed = text.replace("{names}", ", ".join(f":{name}" for name in names))
             query = self._queries[text, len(names)] = self._sql.query(listed, DUE_INDEX)
-        is_aware = connection.dialect.name == "postgresql"
         times = {"until": group.now, "line_start": LINE_START, "line_end": LINE_END}
         parameters = {
             "group": group.name,
             "subscriber": request.subscriber,
             "limit": request.limit,
-            **{name: at if is_aware else time_text(connection, at) for name, at in times.items()},
+            **{name: time_parameter(connection, at) for name, at in times.items()},
             **names,
         }
         return query.on(connection).execute(connection, parameters)

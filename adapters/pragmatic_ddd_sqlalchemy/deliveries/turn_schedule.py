@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.durable.bursts import Burst, LastTurns
 from pragmatic_ddd.application.durable.rate_limiter import Booking, ClockReading, TurnRequest
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_parameter, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.durable.tables import burst_table
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
@@ -171,7 +171,8 @@ class SqlAlchemyTurnSchedule:
         return utc(last_turn).timestamp(), clock
 
     def _store_last_turn(self, connection: sa.Connection, turn: float) -> None:
-        parameters = {**self._key, "last_turn_at": _turn_text(connection, turn)}
+        moment = dt.datetime.fromtimestamp(turn, dt.UTC)
+        parameters = {**self._key, "last_turn_at": time_parameter(connection, moment)}
         self._update.on(connection).execute(connection, parameters)
 
     def _read_schedules(self, connection: sa.Connection, even: float) -> LastTurns:

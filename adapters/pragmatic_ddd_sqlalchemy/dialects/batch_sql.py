@@ -28,6 +28,11 @@ def time_text(connection: sa.Connection, moment: dt.datetime) -> str:
     return text if connection.dialect.name == "postgresql" else text.removesuffix("+00:00")
 
 
+def time_parameter(connection: sa.Connection, moment: dt.datetime) -> dt.datetime | str:
+    """Return a UTC time as a parameter of its own, for which asyncpg does not accept text."""
+    return moment if connection.dialect.name == "postgresql" else time_text(connection, moment)
+
+
 @attrs.frozen
 class BatchQuery(Generic[RowT]):
     """A query that takes a list of keys."""
