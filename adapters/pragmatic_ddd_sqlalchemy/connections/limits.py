@@ -21,9 +21,12 @@ TIDB_PROBLEM = (
 )
 
 _INFO_KEY = "pragmatic_ddd.connection_capacity"
+# Older versions of MariaDB lack innodb_snapshot_isolation, so @@ would fail.
 _MYSQL = sa.text("""
 SELECT @@character_set_client, @@character_set_connection,
-    COALESCE(@@character_set_results, 'utf8mb4'), @@max_allowed_packet, @@wait_timeout, VERSION()
+    COALESCE(@@character_set_results, 'utf8mb4'), @@max_allowed_packet, @@wait_timeout, VERSION(),
+    COALESCE(/*M! (SELECT variable_value FROM information_schema.session_variables
+        WHERE variable_name = 'INNODB_SNAPSHOT_ISOLATION'), */ 'OFF')
 """)
 _POSTGRESQL = sa.text(
     "SELECT current_setting('client_encoding'), current_setting('default_transaction_isolation')"
@@ -44,12 +47,14 @@ class ConnectionLimits:
         autocommit_isolation: On PostgreSQL, the isolation level of a statement outside a
             transaction. The engine's level has no effect on it.
         wait_timeout_seconds: On MySQL and MariaDB, how long the server keeps an idle session.
+        has_snapshot_isolation: Whether MariaDB's ``innodb_snapshot_isolation`` is on.
     """
 
     problems: tuple[str, ...] = ()
     max_packet_bytes: int | None = None
     autocommit_isolation: str | None = None
     wait_timeout_seconds: int | None = None
+    has_snapshot_isolation: bool = False
 
 
 def limits_of(connection: sa.Connection) -> ConnectionLimits:
@@ -104,12 +109,14 @@ def _query_limits(connection: sa.Connection) -> ConnectionLimits:
             autocommit_isolation=str(isolation).upper(),
         )
     if connection.dialect.name in ("mysql", "mariadb"):
-        *character_sets, packet, wait_timeout, version = connection.execute(_MYSQL).one()
+        settings = connection.execute(_MYSQL).one()
+        *character_sets, packet, wait_timeout, version, snapshot_isolation = settings
         problems = _problems({*map(str, character_sets)} - {"utf8mb4"}, "charset=utf8mb4")
         return ConnectionLimits(
             problems=(TIDB_PROBLEM,) if "tidb" in str(version).lower() else problems,
             max_packet_bytes=int(packet),
             wait_timeout_seconds=int(wait_timeout),
+            has_snapshot_isolation=snapshot_isolation == "ON",
         )
     return ConnectionLimits()
 

@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import Registration
+from pragmatic_ddd_sqlalchemy.connections.snapshot_isolation import without_snapshot_conflicts
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, database_time
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
@@ -184,7 +185,8 @@ class SubscriptionRows:
         ]
         if rows:
             insert = BatchSql(self._table).insert(" ".join(rows[0]), or_replace="served_at")
-            insert.execute(connection, rows)
+            with without_snapshot_conflicts(connection):
+                insert.execute(connection, rows)
         return group.times_since_served()
 
     def restore(

@@ -11,6 +11,7 @@ from pragmatic_ddd.domain.entity import id_of, is_identified_by, message_key
 from pragmatic_ddd.domain.scheduling import Cancellation, Completion, ScheduledEvent
 from pragmatic_ddd.errors import ForeignEventError
 from pragmatic_ddd.ports.timers import SagaStatus, TimerChange, TimerKind
+from pragmatic_ddd_sqlalchemy.connections.snapshot_isolation import without_snapshot_conflicts
 from pragmatic_ddd_sqlalchemy.session.savepoints import Pin, State
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
@@ -46,9 +47,12 @@ def requested_changes(
 def start_saga(timers: TimerRows, connection: sa.Connection, saga: Saga) -> None:
     """Record an instance that the application has added, and deliver its early events."""
     now, table = timers.database_time(connection), timers.tables.timers
-    row = timers.sagas.lock(connection, timers.outbox, type(saga), str(saga.id), now)
-    status = SagaStatus.RUNNING.value
-    timers.sagas.update(connection, row["owner_key"], status=status, status_at=now, updated_at=now)
-    if row["early"]:
-        waiting = table.c.owner_key == row["owner_key"], table.c.fire_at.is_not(None)
-        connection.execute(sa.update(table).where(*waiting).values(fire_at=now))
+    with without_snapshot_conflicts(connection):
+        row = timers.sagas.lock(connection, timers.outbox, type(saga), str(saga.id), now)
+        status = SagaStatus.RUNNING.value
+        timers.sagas.update(
+            connection, row["owner_key"], status=status, status_at=now, updated_at=now
+        )
+        if row["early"]:
+            waiting = table.c.owner_key == row["owner_key"], table.c.fire_at.is_not(None)
+            connection.execute(sa.update(table).where(*waiting).values(fire_at=now))

@@ -16,6 +16,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage, OutboxMode
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, check_packet_size
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
+from pragmatic_ddd_sqlalchemy.connections.snapshot_isolation import without_snapshot_conflicts
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, Values, as_rows, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
@@ -126,7 +127,8 @@ class TimerRows:
             check_character_set(connection)
             take_write_lock(connection, self.tables.timers)
             effective = [change for by_name in latest.values() for change in by_name.values()]
-            due_in = self._write(connection, effective)
+            with without_snapshot_conflicts(connection):
+                due_in = self._write(connection, effective)
         self._on_applied(connection, changes)
         return due_in
 

@@ -1,4 +1,4 @@
-"""A timer fires after the snapshot of a transaction that then cancels or replaces it."""
+"""A timer fires after the snapshot of a PostgreSQL transaction that then cancels or replaces it."""
 
 import pytest
 import sqlalchemy as sa
@@ -7,7 +7,7 @@ from sqlalchemy import orm
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app import Retry
-from tests.adapters.sqlalchemy.durable.service import Echo, an_app, on_servers, publish, states
+from tests.adapters.sqlalchemy.durable.service import Echo, an_app, on_postgresql, publish, states
 from tests.adapters.sqlalchemy.durable.workflow import (
     Begun,
     Moved,
@@ -22,16 +22,12 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     timer_names,
 )
 
-pytestmark = on_servers
+pytestmark = on_postgresql
 
 
 @pytest.fixture
-def engine(new_engine, database):
-    if database.dialect.name == "postgresql":
-        return new_engine(isolation_level="REPEATABLE READ")
-    if not database.dialect.is_mariadb:
-        pytest.skip("MySQL has no snapshot isolation")
-    return new_engine(connect_args={"init_command": "SET innodb_snapshot_isolation = ON"})
+def engine(new_engine):
+    return new_engine(isolation_level="REPEATABLE READ")
 
 
 @pytest.fixture
