@@ -155,6 +155,8 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     if not is_unprepared(engine.dialect):
         _add_safeguards(engine)
     mark_prepared(engine)
+    # Without the driver's BEGIN, SQLAlchemy would take every transaction for autocommit.
+    engine.dialect.skip_autocommit_rollback = False
     sa.event.listen(engine, "connect", prepare)
     sa.event.listen(engine, "begin", _begin)
     if in_memory or engine.dialect.is_async:  # open connections cannot be closed here

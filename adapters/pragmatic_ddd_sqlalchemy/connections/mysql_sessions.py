@@ -160,10 +160,11 @@ def is_expiring(entry: ConnectionPoolEntry) -> bool:
 def skip_empty_endings(dialect: sa.Dialect) -> None:
     """Send COMMIT and ROLLBACK on these connections only within a transaction. Idempotent."""
     if _HOOKED not in vars(dialect):
+        roll_back = functools.partial(_roll_back, dialect.do_rollback)
         vars(dialect).update(
             {_HOOKED: True},
             do_commit=functools.partial(_end, dialect.do_commit),
-            do_rollback=functools.partial(_end, dialect.do_rollback),
+            do_rollback=functools.partial(_end, roll_back),
         )
 
 
@@ -176,11 +177,26 @@ def _note_wait_timeout(connection: sa.Connection, seconds: int) -> None:
         session.wait_timeout = seconds
 
 
-def _end(end: Callable[[PoolProxiedConnection], None], connection: PoolProxiedConnection) -> None:
+def _session_of_pooled(connection: PoolProxiedConnection) -> MySqlSession | None:
     try:
-        session = connection.info.get(_INFO_KEY)
+        session: MySqlSession | None = connection.info.get(_INFO_KEY)
     except (AttributeError, NotImplementedError):  # a bare connection, or an engine's first one
-        session = None
+        return None
+    return session
+
+
+def _roll_back(
+    default: Callable[[PoolProxiedConnection], None], connection: PoolProxiedConnection
+) -> None:
+    """With ``skip_autocommit_rollback``, the default would not end a START TRANSACTION."""
+    if _session_of_pooled(connection) is None:
+        default(connection)
+    else:
+        connection.rollback()
+
+
+def _end(end: Callable[[PoolProxiedConnection], None], connection: PoolProxiedConnection) -> None:
+    session = _session_of_pooled(connection)
     if session is None:
         end(connection)
     elif _is_in_transaction(connection, session):
