@@ -37,6 +37,7 @@ from pragmatic_ddd_sqlalchemy.connections.application_loop import (
 )
 from pragmatic_ddd_sqlalchemy.connections.hosts import connect_asyncpg, host_count
 from pragmatic_ddd_sqlalchemy.connections.pools import with_new_pool
+from pragmatic_ddd_sqlalchemy.connections.process_list import query_sessions
 from pragmatic_ddd_sqlalchemy.errors import server_code
 
 _logger = logging.getLogger(__name__)
@@ -465,7 +466,8 @@ def _marker_of(
     else:
         query, own_id = _MYSQL_MARKER, "CONNECTION_ID()"
     condition = f"{own_id} {'=' if is_own else '<>'} {session_id:d} AND {only_if}"
-    return connection.exec_driver_sql(query.format(id=session_id, condition=condition)).scalar()
+    statement = sa.text(query.format(id=session_id, condition=condition))
+    return query_sessions(connection, statement).scalar()
 
 
 def _state_of(connection: sa.Connection, session: ServerSession | None) -> SessionState:
@@ -475,7 +477,7 @@ def _state_of(connection: sa.Connection, session: ServerSession | None) -> Sessi
         peer = connection.execute(_POSTGRESQL_HAS_PEER if is_postgresql else _MYSQL_HAS_PEER)
         return SessionState.UNKNOWN if peer.first() else SessionState.GONE
     query = _POSTGRESQL_BUSY if is_postgresql else _MYSQL_BUSY
-    is_busy = connection.execute(query, {"id": session and session.id}).first()
+    is_busy = query_sessions(connection, query, {"id": session and session.id}).first()
     return SessionState.BUSY if is_busy else SessionState.IDLE
 
 

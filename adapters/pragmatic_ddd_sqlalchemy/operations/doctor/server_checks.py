@@ -10,6 +10,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd.application.diagnosis import Problem, Severity, warning
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit, is_in_memory
+from pragmatic_ddd_sqlalchemy.connections.process_list import query_sessions
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import is_unprepared
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
@@ -182,7 +183,7 @@ def waiting_commits(connection: sa.Connection) -> Iterator[Problem]:
         return
     is_mysql = connection.dialect.name in MYSQL
     query = _MYSQL_REPLICA_WAITS if is_mysql else _POSTGRESQL_REPLICA_WAITS
-    longest_wait = max(connection.scalars(query), default=None)
+    longest_wait = max(query_sessions(connection, query).scalars(), default=None)
     if longest_wait is not None and longest_wait >= _REPLICA_WAIT_SECONDS:
         status = "SHOW STATUS LIKE 'Rpl_semi_sync%'" if is_mysql else "pg_stat_replication"
         yield warning(
@@ -207,7 +208,7 @@ def long_transactions(
         f"to see other users' transactions: GRANT {privilege or 'pg_read_all_stats'} TO {me}"
     )
     try:
-        rows = connection.execute(query, {"schema": schema_of(table, connection)}).all()
+        rows = query_sessions(connection, query, {"schema": schema_of(table, connection)}).all()
     except DBAPIError as error:
         if not is_denied(error):
             raise

@@ -1,0 +1,31 @@
+"""Reads the list of a server's sessions.
+
+MySQL 9 fails every query of ``information_schema.processlist`` while a visible statement contains a
+four-byte character, such as an emoji. ``performance_schema.processlist`` has the same columns and
+needs no privilege. It is only the fallback, because MariaDB lacks it and it can be switched off.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+
+from pragmatic_ddd_sqlalchemy.errors import server_code
+
+_CANNOT_CONVERT_STRING = 3854
+_HAS_FALLBACK = sa.text("SELECT 1 FROM performance_schema.processlist WHERE id = CONNECTION_ID()")
+
+
+def query_sessions(
+    connection: sa.Connection, query: sa.TextClause, parameters: Mapping[str, object] | None = None
+) -> "sa.CursorResult[*tuple[Any, ...]]":
+    """Execute a query that may read ``information_schema.processlist``, on any database."""
+    try:
+        return connection.execute(query, parameters)
+    except DBAPIError as error:
+        # A disabled table is empty, so every session would seem to have ended.
+        if server_code(error) != _CANNOT_CONVERT_STRING or not connection.scalar(_HAS_FALLBACK):
+            raise
+    text = query.text.replace("information_schema.processlist", "performance_schema.processlist")
+    return connection.execute(sa.text(text), parameters)

@@ -1,0 +1,37 @@
+"""An emoji in a running statement does not hide the sessions. Only MySQL 9 has that fault."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.connections.timeouts import (
+    Checkout,
+    InterruptibleConnections,
+    SessionState,
+)
+from tests.adapters.app.shop import eventually
+from tests.adapters.sqlalchemy.durable.service import rows
+from tests.databases import mariadb_engine, outbox_database
+
+
+@pytest.mark.service("mariadb")
+def test_a_session_whose_statement_has_an_emoji_is_found_and_terminated():
+    engine = mariadb_engine()
+    connections = InterruptibleConnections(engine)
+    checkout = Checkout(engine, timeout_seconds=30)
+
+    def is_running():
+        sessions = rows(engine, "SHOW PROCESSLIST")
+        return any(row[0] == checkout.session.id and "User sleep" in row for row in sessions)
+
+    with outbox_database(engine), engine.connect() as connection, ThreadPoolExecutor() as threads:
+        checkout.pin(connection)
+        result = threads.submit(connection.exec_driver_sql, "SELECT '\N{GRINNING FACE}', SLEEP(30)")
+        eventually(is_running)
+
+        assert connections.probe(checkout.session, 30) is SessionState.BUSY
+        connections.abandon(checkout)
+
+        assert isinstance(result.exception(), sa.exc.DBAPIError)
+        connection.invalidate()
