@@ -24,6 +24,7 @@ from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.message_context import current_delivery
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
 from pragmatic_ddd.application.process import call_at_exit
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
@@ -164,13 +165,14 @@ class _PooledCalls:
             is_last = repeats >= self.config.retries and not is_outage
             self.dispatcher.metrics.consume_failed(event.event_type, subscriber.code, final=is_last)
             if is_outage:
-                if not outages:
-                    _warn(outcome, event, "waits for the inbox's database, and uses no retries")
+                if not outages or is_permanent_failure(error):
+                    what = "waits for the inbox's database, and uses no retries"
+                    _log_retry(outcome, event, what, failure_level(error))
                 again = self._job(course, subscriber, event, repeats=repeats, outages=outages + 1)
                 self.scheduler.postpone(again, _OUTAGE_BACKOFF.delay(outages + 1))
                 return
             if not is_last:
-                _warn(outcome, event, f"failed, retrying in {self.config.retry_delay}")
+                _log_retry(outcome, event, f"failed, retrying in {self.config.retry_delay}")
                 again = self._job(course, subscriber, event, repeats=repeats + 1)
                 self.scheduler.postpone(again, self.config.retry_delay)
                 return
@@ -193,8 +195,11 @@ class _PooledCalls:
         )
 
 
-def _warn(failed: SubscriberOutcome, event: DomainEvent, what: str) -> None:
-    _logger.warning(
+def _log_retry(
+    failed: SubscriberOutcome, event: DomainEvent, what: str, level: int = logging.WARNING
+) -> None:
+    _logger.log(
+        level,
         "event %s (%s): subscriber %s %s: %s",
         event.event_id,
         event.event_type,

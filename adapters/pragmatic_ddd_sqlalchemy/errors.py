@@ -24,6 +24,7 @@ from typing import ClassVar
 
 import sqlalchemy as sa
 from sqlalchemy.exc import (
+    CompileError,
     DataError,
     DBAPIError,
     DontWrapMixin,
@@ -36,6 +37,7 @@ from sqlalchemy.exc import (
 )
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
+from pragmatic_ddd.application.permanent_failures import mark_permanent
 from pragmatic_ddd.errors import (
     CommitOutcomeUnknownError,
     ConcurrencyError,
@@ -83,6 +85,10 @@ _PERMANENT_STATE_CLASSES = ("0A", "10", "20", "21", "22", "23", "34", "3D", "3F"
 _PERMANENT_NUMBERS = frozenset({1054, 1142, 1143, 1292, 1364, 1644, 3819, 4025, PACKET_TOO_LARGE})
 # Failed logins and per-user limits, for which Connector/Python raises ProgrammingError.
 _TRANSIENT_NUMBERS = frozenset({1044, 1045, 1203, 1226})
+# Connection, rolled back, out of resources, cancelled or timed out, system error.
+_OUTAGE_STATE_CLASSES = ("08", "40", "53", "57", "58")
+# Also Galera node not ready, interrupted, and timed out (MariaDB and MySQL).
+_OUTAGE_NUMBERS = _TRANSIENT_NUMBERS | {_ERROR_DURING_COMMIT, 1047, 1317, 1969, 3024}
 _PERMANENT_TYPES = (DataError, IntegrityError, NotSupportedError, ProgrammingError)
 # Reports an outdated prepared statement, under the generic SQLSTATE 0A000.
 _CHANGED_PLAN = "RevalidateCachedQuery"
@@ -276,10 +282,12 @@ def translate_error(
         error.hide_parameters = True  # keeps payloads out of tracebacks
     if not isinstance(error, DBAPIError):
         kind = InvalidValueError if isinstance(error, StatementError) else OutboxStoreError
-        return kind(f"{type(error).__name__}: {error}")
-    if connection is not None:
-        _invalidate_if_unusable(connection, error)
-    return _translate_driver_error(error, table)
+        result = kind(f"{type(error).__name__}: {error}")
+    else:
+        if connection is not None:
+            _invalidate_if_unusable(connection, error)
+        result = _translate_driver_error(error, table)
+    return mark_permanent(result) if _needs_repair(error) else result
 
 
 def with_notes(text: str, error: BaseException) -> str:
@@ -294,6 +302,25 @@ def unknown_outcome(error: BaseException) -> CommitOutcomeUnknownError:
         "the transaction may have been committed, together with its events; check whether the "
         f"change is stored before retrying ({type(cause).__name__}: {cause})"
     )
+
+
+def _needs_repair(error: SQLAlchemyError) -> bool:
+    """Return whether a statement has failed for a reason that is not known to end by itself.
+
+    It decides only the log level, so unlike ``is_permanent``, it includes unknown errors: SQLite
+    and MySQL's drivers raise ``OperationalError`` for most mistakes in a statement.
+    """
+    if not isinstance(error, DBAPIError):
+        return isinstance(error, StatementError | CompileError)
+    if error.statement is None or error.connection_invalidated:
+        return False
+    checks = is_conflict, is_aborted_by_peer, is_read_only, is_shutdown, is_storage_failure
+    if is_sqlite_locked(error) or any(check(error) for check in checks):
+        return False
+    code = server_code(error)
+    if isinstance(code, str):
+        return not code.startswith(_OUTAGE_STATE_CLASSES) and _routine(error) != _CHANGED_PLAN
+    return code not in _OUTAGE_NUMBERS
 
 
 def _invalidate_if_unusable(connection: sa.Connection, error: BaseException) -> None:

@@ -14,6 +14,7 @@ from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsHealth, IWaitsUntilIdle
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublisher, OutboxRelay
+from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app.doctor.mismatch_log import MismatchLog
@@ -156,7 +157,11 @@ class Runtime:
             try:
                 part.purge.finish(is_stopped)
             except OutboxStoreError as error:  # as for the outbox, the events were still sent
-                _logger.warning("purging old rows failed, and the next run retries it: %s", error)
+                _logger.log(
+                    failure_level(error),
+                    "purging old rows failed, and the next run retries it: %s",
+                    error,
+                )
 
     def _is_idle(self) -> bool:
         scheduler = self.durable.scheduler if self.durable and self.durable.consumes else None

@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
+from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import ClaimLostError, PragmaticError
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
@@ -151,7 +152,7 @@ class ReadModelLoop:
     def _log(self, effect: str, error: BaseException) -> None:
         if self._reminder.take():
             unexpected = None if isinstance(error, PragmaticError) else error
-            _logger.warning("%s: %s", effect, error, exc_info=unexpected)
+            _logger.log(failure_level(error), "%s: %s", effect, error, exc_info=unexpected)
 
 
 def _rest_after(started: float) -> dt.timedelta:

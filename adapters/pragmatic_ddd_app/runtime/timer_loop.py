@@ -20,6 +20,7 @@ from pragmatic_ddd.application.periodic import (
     Reminder,
     delay_after_measuring,
 )
+from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd.ports.timers import SagaBacklog, TimerBacklog, TimerKind
@@ -129,7 +130,8 @@ class TimerLoop:
 
     def _report_error(self, error: BaseException) -> dt.timedelta:
         if self._failure_reminder.take():
-            _logger.warning(
+            _logger.log(
+                failure_level(error),
                 "firing or maintaining timers failed and will be retried: %s",
                 error_line(error),
                 exc_info=None if isinstance(error, PragmaticError) else error,

@@ -13,6 +13,7 @@ from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.inbox.namespaces import check_namespace
 from pragmatic_ddd.application.periodic import PURGE_INTERVAL, Job, PeriodicRunner, Purge
+from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IConfigurationSource
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
@@ -102,7 +103,8 @@ class InboxPurge:
         )
 
     def _report_error(self, error: BaseException) -> dt.timedelta:
-        _logger.warning(
+        _logger.log(
+            failure_level(error),
             "purging the inbox failed and will be retried: %s",
             error,
             exc_info=None if isinstance(error, PragmaticError) else error,

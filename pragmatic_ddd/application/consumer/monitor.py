@@ -14,6 +14,7 @@ from pragmatic_ddd.application.events.retries import Redeliveries, error_line
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.metrics import report_stall
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
+from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd.ports.metrics import IEventMetrics, StallReason
 
@@ -68,7 +69,8 @@ class ConsumerMonitor:
         """Log that a message waits for the inbox's database, at most once a minute."""
         if self._outage_reminder.take():
             self._has_reported_outage = True
-            self.logger.warning(
+            self.logger.log(
+                failure_level(error),
                 "%s waits for the inbox's database, which uses no attempts; the last error: %s",
                 message.description,
                 error_line(error),

@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 import attrs
 
-from pragmatic_ddd.errors import EventDeserializationError, InboxUnavailableError
+from pragmatic_ddd.application.permanent_failures import mark_permanent
+from pragmatic_ddd.errors import EventDeserializationError, InboxUnavailableError, PragmaticError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import IDeliveryStore
 
@@ -88,4 +89,6 @@ def _as_outage() -> Iterator[None]:
     except EventDeserializationError:
         raise
     except Exception as error:
+        if not isinstance(error, PragmaticError):  # a store translates the errors of an outage
+            mark_permanent(error)
         raise InboxUnavailableError(f"cannot store for durable subscribers: {error}") from error

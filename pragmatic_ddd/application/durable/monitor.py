@@ -21,6 +21,7 @@ from pragmatic_ddd.application.metrics import (
     report_timeout,
 )
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Purge, delay_after_measuring
+from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.deliveries import IDeliveryStore, Registration, SubscriberBacklog
 from pragmatic_ddd.ports.metrics import IEventMetrics, StallReason
@@ -124,8 +125,9 @@ class DeliveryMonitor:
         return ComponentHealth.ready("; ".join(["running", *details]))
 
     def _report_error(self, error: BaseException) -> dt.timedelta:
+        outage_level = logging.DEBUG if self.scheduler.failing_since else logging.WARNING
         _logger.log(
-            logging.DEBUG if self.scheduler.failing_since else logging.WARNING,
+            failure_level(error, otherwise=outage_level),
             "the maintenance of durable subscribers failed and will be retried: %s",
             error,
             exc_info=None if isinstance(error, PragmaticError) else error,

@@ -45,6 +45,7 @@ from pragmatic_ddd.application.inbox.watermark import new_message_id
 from pragmatic_ddd.application.message_context import current_delivery
 from pragmatic_ddd.application.metrics import report_throttling, report_timeout
 from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
 from pragmatic_ddd.domain.callables import is_true
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
@@ -200,7 +201,12 @@ class DeliveryProcessor:
         try:
             subscriber.workers.blocking(lambda: self.store.set_probe(name, pause))
         except OutboxStoreError as error:  # the next event or probe repeats it
-            _logger.warning("subscriber %r could not be paused or resumed: %s", name, error)
+            _logger.log(
+                failure_level(error),
+                "subscriber %r could not be paused or resumed: %s",
+                name,
+                error,
+            )
             return
         if pause is None:
             _logger.info("subscriber %r has resumed", name)
@@ -413,8 +419,11 @@ class _Attempt:
         except ClaimLostError as error:
             self._handle_failure(batch, error)
         except OutboxStoreError as error:
-            _logger.warning(
-                "subscriber %r will record its result later: %s", self.subscriber.name, error
+            _logger.log(
+                failure_level(error),
+                "subscriber %r will record its result later: %s",
+                self.subscriber.name,
+                error,
             )
             for item in batch:
                 item.queue.unmarked += 1
@@ -465,7 +474,9 @@ class _Attempt:
         )
         try:
             return not self.subscriber.workers.blocking(check)
-        except OutboxStoreError:  # the next claim gets these events again
+        except OutboxStoreError as error:  # the next claim gets these events again
+            level = failure_level(error, otherwise=logging.DEBUG)
+            _logger.log(level, "cannot check for skipped events: %s", error)
             return False
 
     def _uncounted(self, delivery: ClaimedDelivery, error: Exception) -> DeliveryResult | None:
@@ -504,8 +515,10 @@ class _Attempt:
                 name, error, result.traceback or "", message.message_id
             )
         has_traceback = is_dead or (is_first and earlier_event is None)
+        # Without using attempts, it would never be reported as a dead letter.
+        is_stuck = not result.counted and is_permanent_failure(error)
         _logger.log(
-            logging.ERROR if is_dead else logging.WARNING,
+            logging.ERROR if is_dead or is_stuck else logging.WARNING,
             "event %s (%s of %r): subscriber %r failed and %s: %s%s",
             message.message_id,
             message.event_type,

@@ -19,6 +19,7 @@ from pragmatic_ddd.application.durable.supervision import WorkerReplaced
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Reminder
+from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.application.polling import PollInterval
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import OutboxStoreError, PragmaticError
@@ -289,7 +290,11 @@ class DeliveryScheduler:
         try:
             self._store.abandon(queues)
         except OutboxStoreError as error:
-            _logger.warning("cannot record the shutdown, so it may use an attempt: %s", error)
+            _logger.log(
+                failure_level(error),
+                "cannot record the shutdown, so it may use an attempt: %s",
+                error,
+            )
 
     def _round(self) -> float:
         """Return the seconds until the next round. Never raises."""
@@ -451,7 +456,7 @@ class DeliveryScheduler:
         if self._failure_reminder.take():
             is_known = isinstance(error, PragmaticError)
             _logger.log(
-                logging.WARNING if getattr(error, "retryable", False) else logging.ERROR,
+                failure_level(error) if getattr(error, "retryable", False) else logging.ERROR,
                 "durable subscribers cannot claim or release events, and wait without using "
                 "attempts: %s",
                 error_line(error),

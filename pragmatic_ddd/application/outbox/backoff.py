@@ -8,6 +8,8 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.arguments import of_type
+from pragmatic_ddd.application.periodic import Reminder
+from pragmatic_ddd.application.permanent_failures import needs_reminder
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.metrics import IEventMetrics
 
@@ -64,6 +66,7 @@ class RelayErrors:
     poll_interval: dt.timedelta
     metrics: IEventMetrics
     in_a_row: int = attrs.field(default=0, init=False)
+    _reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
 
     def reset(self) -> None:
         """Reset the backoff after a successful round."""
@@ -82,7 +85,7 @@ class RelayErrors:
 
     def _report(self, error: BaseException, delay: dt.timedelta) -> None:
         known = isinstance(error, PragmaticError)
-        if known and self.in_a_row > 1:
+        if not needs_reminder(error, self._reminder) and known and self.in_a_row > 1:
             _logger.debug("outbox relay failed %d times in a row: %s", self.in_a_row, error)
         else:
             _logger.error(

@@ -27,6 +27,8 @@ import attrs
 
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.delivery.results import BatchResults
+from pragmatic_ddd.application.periodic import Reminder
+from pragmatic_ddd.application.permanent_failures import needs_reminder
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.threads import in_main_thread
 from pragmatic_ddd.errors import (
@@ -79,6 +81,7 @@ class BrokerHealth:
     _next_probe: float | None = attrs.field(default=None, init=False)
     _is_probing: bool = attrs.field(default=False, init=False)
     _ramp: int | None = attrs.field(default=None, init=False)
+    _reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         self._renew_lock()
@@ -153,6 +156,9 @@ class BrokerHealth:
         A failure caused by an outage never counts. An unconfirmed send has an unknown cause, so
         it counts only if the broker has confirmed another message since this one was last tried.
         """
+        is_outage = isinstance(error, PartitionUnavailableError | BrokerUnavailableError)
+        if is_outage and needs_reminder(error, self._reminder):
+            _logger.error("messages wait in the outbox until this error is fixed: %s", error)
         if isinstance(error, PartitionUnavailableError):
             self._record_partial_outage(message_id, error)
             return False

@@ -38,6 +38,8 @@ from pragmatic_ddd.application.outbox.delivery.slow_sends import MAX_EXTRA_THREA
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog, with_limits
 from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane, Lane
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
+from pragmatic_ddd.application.periodic import Reminder
+from pragmatic_ddd.application.permanent_failures import needs_reminder
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.threads import join_all, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, PragmaticError
@@ -435,6 +437,7 @@ class Coordinator:
     leave_to_relay: Callable[[int], None]
     _unwritten: BatchResults = attrs.field(factory=BatchResults, init=False)
     _finished: list[FinishedLane] = attrs.field(factory=list, init=False)
+    _reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
 
     def run(self) -> None:
         """Run until the queue is closed and empty, or aborted. Errors are logged and retried."""
@@ -563,7 +566,7 @@ class Coordinator:
         except Exception:  # must not stop the thread
             _logger.exception("failed to record metrics")
         known = isinstance(error, PragmaticError)
-        if known and errors > 1:
+        if not needs_reminder(error, self._reminder) and known and errors > 1:
             _logger.debug("eager publisher failed %d times in a row: %s", errors, error)
             return
         _logger.error(

@@ -11,7 +11,8 @@ from attrs import validators
 
 from pragmatic_ddd.application.deferral import Deferral, deferrable
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.periodic import Job
+from pragmatic_ddd.application.periodic import Job, Reminder
+from pragmatic_ddd.application.permanent_failures import needs_reminder
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.outbox import IOutboxStore
@@ -66,6 +67,7 @@ class OutboxMaintenance:
     _has_more_to_reschedule: bool = attrs.field(default=False, init=False)
     _purge_deferral: Deferral = attrs.field(factory=Deferral, init=False)
     _jobs: dict[str, Job] = attrs.field(init=False)
+    _reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         work: dict[str, Callable[[], dt.timedelta]] = {
@@ -130,7 +132,7 @@ class OutboxMaintenance:
     def _report(self, job: str, error: BaseException) -> dt.timedelta:
         errors = self._jobs[job].errors
         known = isinstance(error, PragmaticError)
-        if known and errors > 1:
+        if not needs_reminder(error, self._reminder) and known and errors > 1:
             _logger.debug("%s failed %d times in a row: %s", job, errors, error)
         else:
             _logger.error("%s failed and will be retried: %s", job, error, exc_info=not known)
