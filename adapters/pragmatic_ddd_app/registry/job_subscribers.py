@@ -1,10 +1,11 @@
 """Keeps a job from being dropped, as an event without a subscription would be."""
 
 import datetime as dt
+import functools
 import logging
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Protocol
 
 import attrs
@@ -74,25 +75,26 @@ class JobSubscribers:
                 self._checked.add(name)
 
     def register(
-        self, connection: sa.Connection, event_types: Collection[str], *, is_joined: bool
-    ) -> None:
+        self, connection: sa.Connection, event_types: Collection[str]
+    ) -> Callable[[], None] | None:
         jobs = [self.classes[name] for name in event_types if name in self.classes]
         if not jobs or self._rows is None:
-            return
+            return None
         subscribers = [subscriber for job in jobs for subscriber in self._subscribers_of(job)]
         registrations = self._setup.registrations(subscribers)
         now = time.monotonic()
         if all(now < self._exists_until.get(key, now) for key in map(key_of, registrations)):
-            return
+            return None
         with translated(connection, self._setup.tables.subscriptions):
             self._check_group(connection)
             ages = self._rows.add_missing(connection, registrations)
-        if is_joined:  # an earlier commit in the same transaction may have inserted the rows
-            return
+        return functools.partial(self._remember, ages, read_at=now)
+
+    def _remember(self, ages: dict[tuple[str, str], dt.timedelta], read_at: float) -> None:
         # An operator cannot remove or move a subscription that was served recently.
         for key, age in ages.items():
             protected_for = SERVED_WITHIN - max(age, dt.timedelta())
-            self._exists_until[key] = now + protected_for.total_seconds()
+            self._exists_until[key] = read_at + protected_for.total_seconds()
 
     def warnings(self, *, asks_broker: bool) -> Iterator[Problem]:
         """Yield each way in which a job could still be dropped, with its fix."""

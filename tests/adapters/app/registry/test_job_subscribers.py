@@ -140,6 +140,24 @@ def test_a_registration_that_an_outer_transaction_rolls_back_is_repeated(app, da
     assert rows(database, _SUBSCRIPTIONS) == [("writer", "durable.write", 0)]
 
 
+def test_a_subscription_that_only_a_failed_commit_has_read_is_registered_again(app, database):
+    def lose_primary(_connection):
+        raise ConnectionError
+
+    commit(app, Write(label="inserts it, on the primary alone"))
+    sa.event.listen(app.engine, "commit", lose_primary)
+    with pytest.raises(ConnectionError):
+        commit(app, Write(label="reads it"))
+    sa.event.remove(app.engine, "commit", lose_primary)
+    app.engine.dispose()
+    with database.begin() as connection:  # as on the promoted standby
+        connection.execute(sa.delete(TABLES.subscriptions))
+
+    commit(app, Write(label="a"))
+
+    assert rows(database, _SUBSCRIPTIONS) == [("writer", "durable.write", 0)]
+
+
 def test_a_new_job_of_a_paused_subscriber_is_paused_too(new_engine, database):
     app = an_app(new_engine(), events=[Write, Forgotten], roles=[])
     app.subscriber("writer", event_type=Write | Forgotten)(lambda _: None)
