@@ -18,6 +18,7 @@ from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, ISubscriberRegistry
+from pragmatic_ddd_app.declarations.broadcast_order import broadcast_warnings
 from pragmatic_ddd_app.declarations.dependency_warnings import dependency_warnings
 from pragmatic_ddd_app.declarations.sagas import SagaDeclaration
 from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
@@ -234,6 +235,7 @@ class Subscriptions:
             *self.saga_warnings(roles),
             *self.read_model_warnings(roles),
             *dependency_warnings(self.run_by(roles, excluded), self.declared),
+            *broadcast_warnings(self.run_by(roles) if self.durable else ()),
         ):
             _logger.warning("%s", problem)
         if "consume" in roles and self._messaging.has_chosen_group and not self.declared:

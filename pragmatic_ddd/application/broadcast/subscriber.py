@@ -2,10 +2,10 @@
 
 For example::
 
-    events.register_subscriber("broadcast-paid-orders", OrderPaid, BroadcastSubscriber(...))
+    events.register_subscriber("broadcast-orders", OrderPaid, BroadcastSubscriber(...))
 
 With an outbox, the message has the same delivery guarantee as the event: it is retried until the
-broker acknowledges it.
+broker acknowledges it. Durable broadcasts of one aggregate stay in order only under one name.
 """
 
 import json
