@@ -1,19 +1,25 @@
 """Awaitable forms of the synchronous repository, materializer, id generators and reconciler."""
 
-from collections.abc import Callable
-from typing import Generic, ParamSpec, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.callables import synchronous_result
+from pragmatic_ddd.domain.callables import is_async, synchronous_result
+from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd.ports import IRepository
 from pragmatic_ddd_sqlalchemy import Repository, SqlAlchemyProjectionMaterializer
+from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
+from pragmatic_ddd_sqlalchemy.session.loading import load_whole
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
+SavedT_contra = TypeVar("SavedT_contra", bound=AggregateRoot, contravariant=True)
 ViewT = TypeVar("ViewT", bound=attrs.AttrsInstance)
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -27,6 +33,53 @@ async def run_sync(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
     """
     result = await greenlet_spawn(lambda: function(*args, **kwargs))
     return synchronous_result("function", result)
+
+
+def with_children(session: Session, found: T) -> T:
+    """Complete an aggregate that was found, because async code cannot load lazily."""
+    if isinstance(found, AggregateRoot):
+        with translated(), conflicts_translated():
+            load_whole(session, found)
+    return found
+
+
+class IAsyncRepository(Protocol[SavedT_contra]):
+    """The methods of ``IRepository`` that a unit of work calls, as coroutines."""
+
+    def save(self, aggregate: SavedT_contra, /) -> Awaitable[None]:
+        """Insert or update the aggregate, and advance its version."""
+        ...
+
+    def remove(self, aggregate: SavedT_contra, /) -> Awaitable[None]:
+        """Delete the aggregate."""
+        ...
+
+
+def as_sync_repository(repository: object, session: AsyncSession) -> IRepository[Any] | None:
+    """Return a repository that a unit of work can call inside ``AsyncSession.run_sync``.
+
+    Raises:
+        UnitOfWorkError: An async repository uses another session.
+    """
+    if is_async(getattr(repository, "save", None)) and not isinstance(repository, type):
+        used = getattr(repository, "session", None)
+        if isinstance(used, AsyncSession) and used is not session:
+            raise UnitOfWorkError(
+                "the repository uses another session, which this unit of work does not commit: "
+                "create it with work.session"
+            )
+        repository = _AwaitingRepository(repository)
+    return cast("IRepository[Any] | None", repository)  # the unit of work checks it
+
+
+@attrs.frozen
+class _AwaitingRepository:
+    """Waits for each method of an async repository."""
+
+    _repository: object
+
+    def __getattr__(self, name: str) -> Callable[[object], object]:
+        return lambda argument: await_only(getattr(self._repository, name)(argument))
 
 
 class AsyncRepository(Generic[AggregateT]):
@@ -54,8 +107,9 @@ class AsyncRepository(Generic[AggregateT]):
         await run_sync(self._sync.save, aggregate)
 
     async def find_by_id(self, aggregate_id: object) -> AggregateT | None:
-        """Return the aggregate, or ``None`` if it does not exist."""
-        return await run_sync(self._sync.find_by_id, aggregate_id)
+        """Return the aggregate with its children, or ``None`` if it does not exist."""
+        session = self._sync.session
+        return await run_sync(lambda: with_children(session, self._sync.find_by_id(aggregate_id)))
 
     async def remove(self, aggregate: AggregateT) -> None:
         """Delete a loaded aggregate, with a version check."""

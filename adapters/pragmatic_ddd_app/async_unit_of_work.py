@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from pragmatic_ddd.domain import AggregateRoot, IRuleValidator
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import DryRunResult, IRepository
+from pragmatic_ddd_app.async_bridges import IAsyncRepository, as_sync_repository, with_children
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.connections.event_loops import uninterrupted
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
@@ -44,11 +45,14 @@ class AsyncUnitOfWork:
         return SqlAlchemyUnitOfWork(self.session.sync_session)
 
     async def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
-        """Load an aggregate by id, or raise ``AggregateNotFoundError``."""
-        return await self._run(lambda: self._work.get(aggregate_type, aggregate_id))
+        """Load an aggregate with its children, or raise ``AggregateNotFoundError``."""
+        work = self._work
+        return await self._run(
+            lambda: with_children(work.session, work.get(aggregate_type, aggregate_id))
+        )
 
     def add(self, aggregate: AggregateRoot) -> None:
-        """Save a new aggregate on commit."""
+        """Save a new aggregate on commit. If it is not mapped, store only its events."""
         self._work.add(aggregate)
 
     def remove(self, aggregate: AggregateRoot) -> None:
@@ -60,11 +64,12 @@ class AsyncUnitOfWork:
         aggregate: AggregateT,
         *,
         rule: IRuleValidator[AggregateT] | None = None,
-        repository: IRepository[AggregateT] | None = None,
+        repository: IRepository[AggregateT] | IAsyncRepository[AggregateT] | None = None,
         logic: Callable[[AggregateT], object] | None = None,
     ) -> None:
         """On commit, run the synchronous ``logic``, check ``rule`` and save the aggregate."""
-        self._work.register(aggregate, rule=rule, repository=repository, logic=logic)
+        sync_repository = as_sync_repository(repository, self.session)
+        self._work.register(aggregate, rule=rule, repository=sync_repository, logic=logic)
 
     async def try_commit(self) -> DryRunResult:
         """Run the registered logic and rules, then roll back."""
@@ -106,6 +111,7 @@ class AsyncUnitOfWork:
         def __exit__(self, *_: object) -> None: ...
 
     async def __aenter__(self) -> Self:
+        self._work.__enter__()
         return self
 
     async def __aexit__(
@@ -114,6 +120,7 @@ class AsyncUnitOfWork:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self._work._report_untracked()  # noqa: SLF001  # in the context that has entered it
         # Shielded, so that a cancelled task still releases its locks and its connection.
         await asyncio.shield(self._run(lambda: self._work.__exit__(kind, error, traceback)))
 

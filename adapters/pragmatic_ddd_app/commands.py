@@ -15,6 +15,7 @@ from pragmatic_ddd.application.command_executor import (
 )
 from pragmatic_ddd.domain import AggregateRoot, IRuleValidator
 from pragmatic_ddd.ports import DryRunResult, IRepository, IUnitOfWork
+from pragmatic_ddd_app.async_bridges import IAsyncRepository, as_sync_repository
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.joined_unit_of_work import JoinedUnitOfWork
@@ -44,11 +45,14 @@ class AsyncCommandExecutor:
         logic: Callable[[AggregateT], object] | None = None,
         *,
         rule: IRuleValidator[AggregateT] | None = None,
-        repository: IRepository[AggregateT] | None = None,
+        repository: IRepository[AggregateT] | IAsyncRepository[AggregateT] | None = None,
     ) -> AggregateT:
         """Run the logic, check the rules, and store the aggregate; see ``ICommandExecutor``."""
         return await self._run(
-            lambda commands: commands.execute(aggregate, logic, rule=rule, repository=repository)
+            repository,
+            lambda commands, sync_repository: commands.execute(
+                aggregate, logic, rule=rule, repository=sync_repository
+            ),
         )
 
     async def try_execute(
@@ -57,16 +61,19 @@ class AsyncCommandExecutor:
         logic: Callable[[AggregateT], object] | None = None,
         *,
         rule: IRuleValidator[AggregateT] | None = None,
-        repository: IRepository[AggregateT] | None = None,
+        repository: IRepository[AggregateT] | IAsyncRepository[AggregateT] | None = None,
     ) -> DryRunResult:
         """Perform a dry run of ``execute``. Nothing is stored or published."""
         return await self._run(
-            lambda commands: commands.try_execute(
-                aggregate, logic, rule=rule, repository=repository
-            )
+            repository,
+            lambda commands, sync_repository: commands.try_execute(
+                aggregate, logic, rule=rule, repository=sync_repository
+            ),
         )
 
-    async def _run(self, call: Callable[[CommandExecutor], T]) -> T:
+    async def _run(
+        self, repository: object, call: Callable[[CommandExecutor, IRepository[Any] | None], T]
+    ) -> T:
         work: object = self.units_of_work()
         check_may_end(work._work if isinstance(work, AsyncUnitOfWork) else work)  # noqa: SLF001
         if not isinstance(work, AsyncUnitOfWork):
@@ -74,12 +81,13 @@ class AsyncCommandExecutor:
                 f"units_of_work must return an AsyncUnitOfWork, got {safe_repr(work)}: pass "
                 "app.unit_of_work, or with a sync engine use CommandExecutor"
             )
+        sync_repository = as_sync_repository(repository, work.session)
         inner = work._work  # noqa: SLF001
         commands = CommandExecutor(lambda: inner)  # it ends the unit of work
         if isinstance(inner, JoinedUnitOfWork):
-            return await work._run(lambda: call(commands))  # noqa: SLF001
+            return await work._run(lambda: call(commands, sync_repository))  # noqa: SLF001
         async with work:
-            return await work._run_commit(lambda: call(commands))  # noqa: SLF001
+            return await work._run_commit(lambda: call(commands, sync_repository))  # noqa: SLF001
 
 
 @overload

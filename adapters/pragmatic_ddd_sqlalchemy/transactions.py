@@ -1,9 +1,10 @@
 """Transactions on an engine: per-thread ones for the application, short ones for the store."""
 
+import contextlib
 import logging
 import random
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, suppress
 from typing import TypeVar
 
@@ -116,6 +117,24 @@ class SqlAlchemyTransactionOperations:
     def execute(self, work: Callable[[], T]) -> T:
         current = self._current()
         return self._begin(work) if current is None else self._join(current, work)
+
+    @contextlib.contextmanager
+    def _joining(self, other: object) -> Iterator[None]:
+        """Use the open transaction of other operations in a block, if it is on the same engine."""
+        connection = getattr(other, "connection", None)
+        own = self._current()
+        if isinstance(connection, sa.Connection) and self._has_same_tables(connection):
+            self._thread.current = _OpenTransaction(connection)
+        try:
+            yield
+        finally:
+            self._thread.current = own
+
+    def _has_same_tables(self, connection: sa.Connection) -> bool:
+        """The copies that ``Engine.execution_options`` makes share the pool."""
+        own_schemas = self.engine.get_execution_options().get("schema_translate_map")
+        schemas = connection.get_execution_options().get("schema_translate_map")
+        return connection.engine.pool is self.engine.pool and schemas == own_schemas
 
     def _join(self, current: _OpenTransaction, work: Callable[[], T]) -> T:
         try:

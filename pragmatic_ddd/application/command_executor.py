@@ -9,12 +9,13 @@ For example::
 The type of unit of work determines whether events go through an outbox.
 """
 
+from abc import abstractmethod
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import is_callable, safe_repr
+from pragmatic_ddd.application.arguments import is_callable, offers, safe_repr
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.rules import IRuleValidator
@@ -25,6 +26,14 @@ from pragmatic_ddd.ports.unit_of_work import DryRunResult, IUnitOfWork
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 _HOW_TO_JOIN = "to join its transaction, use the executor from pragmatic_ddd_app.commands_in(…)"
+
+
+class _ILoadsLazily(Protocol):
+    """A unit of work whose aggregates can load their parts only while it is open."""
+
+    @abstractmethod
+    def _keep_readable(self, aggregate: AggregateRoot) -> None:
+        """Have the commit load the whole aggregate."""
 
 
 def is_not_transaction(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
@@ -76,6 +85,8 @@ class CommandExecutor:
         with self._new_work() as work:
             found = _resolve(aggregate, work)
             work.register(found, rule=rule, repository=repository, logic=logic)
+            if offers(work, _ILoadsLazily):
+                work._keep_readable(found)  # noqa: SLF001
             work.commit()
         return found
 

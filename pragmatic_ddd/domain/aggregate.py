@@ -6,8 +6,10 @@ state. Business code does not need them.
 
 import copy
 import datetime as dt
+import functools
 import inspect
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import attrs
@@ -49,6 +51,9 @@ WORK_UNIT_STATE = frozenset({_PENDING, _OBSERVER, _CLAIM, _CLAIMED_EVENTS, *_PIC
 EventFactory = Callable[[], DomainEvent]
 PendingItem = DomainEvent | EventFactory | TimerRequest
 EventsMark = tuple[PendingItem, ...]
+
+# Called when an aggregate that no session tracks is about to collect. A unit of work sets it.
+untracked_observer: "ContextVar[CollectionObserver | None]" = ContextVar("untracked", default=None)
 
 
 @attrs.define(eq=False)
@@ -140,13 +145,29 @@ class TriggeredEvents:
 
 @attrs.define(eq=False)
 class _Pending:
-    """What an aggregate has collected in a unit of work."""
+    """What an aggregate has collected in a unit of work.
+
+    Attributes:
+        versions: For an unmapped aggregate, its versions at its first and last pending event.
+        is_untracked: Whether no session or unit of work has seen it since it last collected.
+        around_hook: If set, it is called instead of the data-sync hook, and must call that.
+    """
 
     default_observer: ClassVar["CollectionObserver | None"] = None
 
     events: TriggeredEvents
     operations: TriggeredOperations | None = None
     broken_rules: tuple[BrokenRule, ...] = ()
+    versions: tuple[int, int] = (0, 0)
+    is_untracked: bool = False
+    around_hook: Callable[[Callable[[], None]], None] | None = None
+
+    def __getstate__(self) -> dict[str, object]:
+        return attrs.asdict(self, recurse=False)
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        for field in attrs.fields(_Pending):  # an earlier release has pickled fewer fields
+            setattr(self, field.name, state.get(field.name, field.default))
 
 
 class AggregateRoot(Entity):
@@ -208,6 +229,7 @@ class AggregateRoot(Entity):
         if operations is not None:
             cls.operation_registry = checked_registry(operations, cls.__qualname__)
         check_synchronous(f"{cls.__qualname__}.trigger_data_sync_hook", cls.trigger_data_sync_hook)
+        _intercept_hook(cls)
         if is_pydantic_model(cls):
             _separate_pydantic_copies(cls)
         super().__init_subclass__(init=init)
@@ -407,7 +429,13 @@ class AggregateRoot(Entity):
         else:
             is_in_session = getattr(fields.get(ORM_STATE), "session_id", None)
             observer = _Pending.default_observer if is_in_session else None
-        if observer is not None:
+        if ORM_STATE not in fields:
+            pending = _pending_of(self)
+            version = self.old_version
+            pending.versions = (pending.versions[0] if pending.events else version, version)
+        if observer is None:
+            note_untracked(self)
+        else:
             observer(self)
 
     def _checked_factory(
@@ -474,6 +502,35 @@ def _check_name_attribute(cls: type[AggregateRoot]) -> None:
         )
 
 
+def _intercept_hook(cls: Any) -> None:  # noqa: ANN401  # a subclass of AggregateRoot
+    """Route the data-sync hook through ``around_hook``.
+
+    Rules must be checked between the hook and the write, and a custom repository does both.
+    """
+    name = "trigger_data_sync_hook"
+    owner = next(base for base in cls.__mro__ if name in vars(base))
+    is_own = owner is cls
+    if not is_own and issubclass(owner, AggregateRoot):
+        return
+    method = vars(owner)[name]
+    if not inspect.isfunction(method):
+        return
+
+    @functools.wraps(method)
+    def hook(self: AggregateRoot, *args: object, **kwargs: object) -> object:
+        bound = method.__get__(self) if is_own else getattr(super(cls, self), name)
+        pending = self.__dict__.get(_PENDING)
+        if pending is None or (around := pending.around_hook) is None:
+            return bound(*args, **kwargs)
+        pending.around_hook = None  # the hook may call that of its base class
+        try:
+            return around(lambda: bound(*args, **kwargs))
+        finally:
+            pending.around_hook = around
+
+    type.__setattr__(cls, name, hook)
+
+
 def _separate_pydantic_copies(cls: Any) -> None:  # noqa: ANN401  # a pydantic model class
     """Give the copies of a model their own pending state. pydantic overrides ``__getstate__``."""
     get_state, get_copy = cls.__getstate__, cls.__copy__
@@ -504,6 +561,7 @@ def _for_copy(fields: dict[str, Any]) -> dict[str, Any]:
     if pending is None:
         return fields
     own = _Pending(copy.copy(pending.events), copy.copy(pending.operations), pending.broken_rules)
+    own.versions = pending.versions
     if count := 0 if claim is None else claim():
         claimed = own.events.mark()[:count]
         fields[_CLAIMED_EVENTS] = tuple(one for one in claimed if not is_deferred(one))
@@ -566,6 +624,18 @@ def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | 
     back a savepoint discards the events raised inside it. ``None`` removes the observer.
     """
     aggregate.__dict__[_OBSERVER] = observer
+
+
+def note_untracked(aggregate: AggregateRoot) -> None:
+    """Report an aggregate that collects outside any session to the running unit of work."""
+    if (observer := untracked_observer.get()) is not None:
+        _pending_of(aggregate).is_untracked = True
+        observer(aggregate)
+
+
+def note_tracked(aggregate: AggregateRoot) -> None:
+    """Record that a session or a unit of work decides what happens to the pending events."""
+    _pending_of(aggregate).is_untracked = False
 
 
 def observe_by_default(observer: CollectionObserver) -> None:

@@ -86,10 +86,12 @@ class IUnitOfWork(Protocol):
         """Schedule a new or modified aggregate to be stored on ``commit``.
 
         A loaded aggregate is stored automatically if it raised events or was registered. Otherwise,
-        add it to be sure: an ORM session detects changes, but repositories do not.
+        add it to be sure: an ORM session detects changes, but repositories do not. If
+        SQLAlchemy does not map the class, its unit of work stores only the events and timers, and
+        your repository must save the aggregate before the commit.
 
         Raises:
-            TypeError: The argument is not an aggregate, or its class is not mapped.
+            TypeError: The argument is not an aggregate.
         """
 
     @abstractmethod
@@ -100,7 +102,7 @@ class IUnitOfWork(Protocol):
         before the deletion.
 
         Raises:
-            TypeError: The argument is not an aggregate, or its class is not mapped.
+            TypeError: The argument is not an aggregate.
             UnitOfWorkError: The aggregate is new, so there is nothing to delete.
         """
 
@@ -116,7 +118,8 @@ class IUnitOfWork(Protocol):
         """Register an aggregate with logic to run and rules to check on ``commit``.
 
         Nothing runs yet. On commit, all logic runs in registration order before any rule is
-        checked. Broken rules recorded by the aggregate also fail the commit.
+        checked. Broken rules recorded by the aggregate also fail the commit. If the data-sync
+        hook then changes the aggregate, its rules are checked again.
 
         Args:
             aggregate: A new aggregate, or one loaded in this unit of work.
@@ -126,7 +129,7 @@ class IUnitOfWork(Protocol):
             logic: A function that modifies only its argument, which may be a copy in a dry run.
 
         Raises:
-            TypeError: An argument has the wrong type, or the aggregate's class is not mapped.
+            TypeError: An argument has the wrong type, or an unmapped aggregate has no repository.
         """
 
     @abstractmethod
@@ -135,8 +138,7 @@ class IUnitOfWork(Protocol):
 
         Nothing is stored or sent. Registered aggregates are unchanged, because the logic runs on a
         copy or is rolled back. With an ORM, a loaded aggregate reverts to its stored state as in
-        ``rollback``, but unmapped attributes keep their new values. Read the aggregate before the
-        unit of work is closed, or reload it.
+        ``rollback``. Read the aggregate before the unit of work is closed, or reload it.
 
         Returns:
             A result with the first domain error that the logic raised, or all broken rules.
@@ -156,8 +158,8 @@ class IUnitOfWork(Protocol):
 
         Raises:
             BrokenRuleAggregateError: Rules failed, or a loaded, added or registered aggregate
-                recorded broken rules, which are then cleared. Nothing was stored. A new aggregate
-                keeps the changes that the logic made.
+                recorded broken rules, which are then cleared. Nothing was stored, and the changes
+                and events of the logic are undone.
             BrokenRuleError: The same, for a fail-fast check. Reports the first broken rule found,
                 including recorded ones.
             DomainError: The logic raised it. The effects are the same.

@@ -28,20 +28,27 @@ def requested_changes(
 ) -> Iterator[TimerChange]:
     """Yield the changes that the aggregates have requested, unless they were then deleted."""
     for state, pin in pins:
-        aggregate = pin.aggregate
-        for request in () if state.was_deleted else pin.built:
-            if isinstance(request, Completion):
-                yield removal_of(aggregate)
-            elif isinstance(request, Cancellation):
-                yield attrs.evolve(removal_of(aggregate), name=request.name)
-            elif isinstance(request, ScheduledEvent):
-                event, base = request.event, removal_of(aggregate)
-                if not is_identified_by(aggregate, event.aggregate_id):
-                    raise ForeignEventError(
-                        base.owner[0], id_of(aggregate), event.event_type, event.aggregate_id
-                    )
-                change = encoding.encode_scheduled(attrs.evolve(request, event=event), base.owner)
-                yield attrs.evolve(change, kind=base.kind)
+        if not state.was_deleted:
+            yield from timer_changes(pin.aggregate, pin.built, encoding)
+
+
+def timer_changes(
+    aggregate: AggregateRoot, built: Iterable[object], encoding: EventEncoding
+) -> Iterator[TimerChange]:
+    """Yield the changes to timers among an aggregate's built events."""
+    for request in built:
+        if isinstance(request, Completion):
+            yield removal_of(aggregate)
+        elif isinstance(request, Cancellation):
+            yield attrs.evolve(removal_of(aggregate), name=request.name)
+        elif isinstance(request, ScheduledEvent):
+            event, base = request.event, removal_of(aggregate)
+            if not is_identified_by(aggregate, event.aggregate_id):
+                raise ForeignEventError(
+                    base.owner[0], id_of(aggregate), event.event_type, event.aggregate_id
+                )
+            change = encoding.encode_scheduled(attrs.evolve(request, event=event), base.owner)
+            yield attrs.evolve(change, kind=base.kind)
 
 
 def start_saga(timers: TimerRows, connection: sa.Connection, saga: Saga) -> None:

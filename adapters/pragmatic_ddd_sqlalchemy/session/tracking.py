@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session, SessionTransaction, object_mapper, object_se
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.interfaces import ORMOption
 
+from pragmatic_ddd.application.untracked_aggregates import UntrackedAggregates
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Saga
 from pragmatic_ddd.domain.aggregate import (
     PendingItem,
@@ -20,6 +21,8 @@ from pragmatic_ddd.domain.aggregate import (
     claimed_events,
     has_collected,
     is_deferred,
+    note_tracked,
+    note_untracked,
     observe_collection,
 )
 from pragmatic_ddd.domain.entity import id_of
@@ -31,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.session.children import has_children
 from pragmatic_ddd_sqlalchemy.session.commit_checks import note_collection
 from pragmatic_ddd_sqlalchemy.session.mutations import MutationTracker, merging_changes
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
+from pragmatic_ddd_sqlalchemy.session.unmapped import UnmappedAggregate, UnmappedAggregates
 from pragmatic_ddd_sqlalchemy.session.zope_transactions import join_zope_transaction
 
 T = TypeVar("T")
@@ -79,6 +83,7 @@ class SessionWork:
         mutations: Finds the values that are changed in place.
         deferred: Callbacks held until SQLAlchemy has finished a commit. With ``None``, callbacks
             run immediately.
+        untracked: Finds the aggregates that the session's unit of work never learns of.
         started: The saga that a starting event has created, whose instance is recorded already.
         committed: The outbox rows of the latest commit, or ``None`` before the first.
         may_have_unstored: Whether anything was raised since ``dismiss_unstored``.
@@ -99,6 +104,7 @@ class SessionWork:
     has_handler: bool = False
     mutations: MutationTracker = attrs.field(factory=MutationTracker)
     deferred: list[Callable[[], None]] | None = None
+    untracked: UntrackedAggregates | None = None
     started: Saga | None = None
     committed: Sequence[StoredMessage] | None = None
     may_have_unstored: bool = False
@@ -118,6 +124,8 @@ class SessionWork:
         """Open a frame for an outermost transaction or a savepoint."""
         if transaction.parent is None:
             self.attachment = session.outbox_attachment
+            if self.untracked is not None:
+                self.untracked.follow()
             self.stack = FrameStack()
             self.stack.push(transaction)
             for aggregate in self.waiting.values():
@@ -196,6 +204,7 @@ class SessionWork:
         self._hold(aggregate)
         if has_collected(aggregate):
             unstored.stop_watching(aggregate)
+            note_tracked(aggregate)
             self.pin(session, aggregate, mark=0)
 
     def pin(self, session: Session, aggregate: AggregateRoot, *, mark: int) -> None:
@@ -206,6 +215,20 @@ class SessionWork:
         else:
             stack.pin(aggregate, mark=mark)
             self.mutations.note_event(aggregate)
+
+    def track_unmapped(self, session: Session, aggregate: AggregateRoot) -> UnmappedAggregate:
+        """Have the open transaction store the events of an aggregate that is not mapped."""
+        if isinstance(aggregate, Saga):
+            raise TypeError(f"saga {type(aggregate).__qualname__} is not mapped")
+        stack = self._open_stack(session)
+        if stack is None:
+            raise UnitOfWorkError(
+                f"cannot add {_describe(aggregate)} outside a transaction: call session.begin()"
+            )
+        if stack.unmapped is None:
+            stack.unmapped = UnmappedAggregates()
+        stack.status.has_unstored |= bool(aggregate.triggered_events)
+        return stack.unmapped.track(aggregate)
 
     def leave(self, aggregate: AggregateRoot) -> None:
         """Record that an aggregate was expunged, or that the session is closing."""
@@ -279,6 +302,7 @@ class SessionWork:
         """
         stack = self._open_stack(session)
         unstored.stop_watching(given)
+        note_tracked(given)
         ready = given.triggered_events.mark()  # none is deferred
         carried = 0 if stack is None else stack.carried_from(given)
         if instance_state(merged).key is None and not merged.triggered_events:
@@ -492,6 +516,8 @@ class OutboxSession(Session):
 def _collecting(aggregate: AggregateRoot) -> None:
     """Pin an aggregate just before it collects an event."""
     session = object_session(aggregate)
+    if session is None:
+        note_untracked(aggregate)
     work = getattr(session, "outbox_work", None)
     if session is not None and isinstance(work, SessionWork):
         work.pin(session, aggregate, mark=len(aggregate.triggered_events))

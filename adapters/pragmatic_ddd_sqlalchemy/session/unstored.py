@@ -24,6 +24,7 @@ from pragmatic_ddd.application.unstored_events import (
 )
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import pending_state
+from pragmatic_ddd.domain.model import ORM_STATE
 from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.failures import is_failing
 
@@ -168,8 +169,8 @@ def _is_reportable(session: "OutboxSession") -> bool:
 
 
 def _aggregates(work: "SessionWork") -> list[AggregateRoot]:
-    pins = () if work.stack is None else work.stack.pins.values()
-    return [*work.waiting.values(), *(pin.aggregate for pin in pins)]
+    tracked = () if work.stack is None else work.stack.aggregates
+    return [*work.waiting.values(), *tracked]
 
 
 def _names(work: "SessionWork", aggregates: list[AggregateRoot]) -> list[str]:
@@ -186,6 +187,8 @@ def _advice(work: "SessionWork") -> str:
 
 def _may_be_saved_elsewhere(work: "SessionWork", aggregate: AggregateRoot) -> bool:
     """Return whether the session has only loaded the aggregate, which then keeps its events."""
+    if ORM_STATE not in vars(aggregate):
+        return False
     state = instance_state(aggregate)
     stack = work.stack
     if stack is None or work.committed is not None or not state.persistent:

@@ -4,13 +4,19 @@
 adapter's unit of work, or a plain session with the outbox attached.
 """
 
+import contextlib
 import datetime as dt
+import functools
+import logging
+from abc import abstractmethod
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Protocol
 
 import attrs
 from attrs.validators import optional
 
-from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type
+from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type, offers
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.unit_of_work import ChangeSet, RepositoryUnitOfWork
@@ -21,6 +27,17 @@ from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import OutboxMessage, Reservation, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange
+from pragmatic_ddd.ports.transactions import ITransactionOperations
+
+_logger = logging.getLogger(__name__)
+
+
+class _ICanJoin(Protocol):
+    """Transaction operations that can use the open transaction of another instance."""
+
+    @abstractmethod
+    def _joining(self, other: ITransactionOperations) -> AbstractContextManager[None]:
+        """Make that transaction the active one during a block, if it is on the same engine."""
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -34,8 +51,8 @@ class OutboxUnitOfWork(RepositoryUnitOfWork):
     to the relay, because the outer transaction may still be rolled back.
 
     Attributes:
-        transactions: Provides the local transaction, which the repositories and the store must
-            join.
+        transactions: Provides the local transaction, which the repositories must join. A SQL store
+            joins it if both use the same engine. Otherwise a warning is logged.
         store: The outbox store.
         encoding: Encodes the events.
         repositories: The repository for each aggregate class. A subclass uses the repository of
@@ -93,11 +110,30 @@ class OutboxUnitOfWork(RepositoryUnitOfWork):
             return []
         if self.eager is not None and owned:
             self._reservation = self.eager.reserve(len(messages))
-        return self.store.store(messages, reservation=self._reservation)
+        store_transactions = getattr(self.store, "transactions", None)
+        if store_transactions is self.transactions:
+            return self.store.store(messages, reservation=self._reservation)
+        with contextlib.ExitStack() as joined:
+            if offers(store_transactions, _ICanJoin):
+                joined.enter_context(store_transactions._joining(self.transactions))  # noqa: SLF001
+            # A custom store may find the transaction in a way that is not visible here.
+            if getattr(store_transactions, "is_active", None) is False:
+                _warn_of_separate_commits(messages[0].aggregate_type)
+            return self.store.store(messages, reservation=self._reservation)
 
     def _cancel(self) -> None:
         if self.eager is not None and self._reservation is not None:
             self.eager.cancel(self._reservation)
+
+
+@functools.lru_cache(maxsize=1000)  # once for each type
+def _warn_of_separate_commits(aggregate_type: str) -> None:
+    _logger.warning(
+        "OutboxUnitOfWork commits the events of %s separately from the aggregate, so they remain "
+        "if its commit fails: the store cannot join the transaction, as on another engine. Give "
+        "store.transactions to the unit of work and to its repositories",
+        aggregate_type,
+    )
 
 
 @attrs.frozen(kw_only=True)

@@ -132,10 +132,10 @@ def test_a_unit_of_work_requires_a_session(shop: Shop) -> None:
 
 def test_an_unmapped_aggregate_raises_type_error(shop: Shop) -> None:
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
-        with pytest.raises(TypeError, match=r"^aggregate_type: <class Unmapped> is not mapped$"):
+        with pytest.raises(TypeError, match=r"^aggregate_type: <class Unmapped> is not mapped: "):
             work.get(Unmapped, "a1")
-        with pytest.raises(TypeError, match=r"^aggregate: <class Unmapped> is not mapped$"):
-            work.add(Unmapped(id="a1"))
+        with pytest.raises(TypeError, match=r"^aggregate: <class Unmapped> is not mapped: "):
+            work.register(Unmapped(id="a1"))
 
 
 @pytest.mark.parametrize("wrong", [lambda shop: shop.outbox.store, lambda shop: shop.outbox])

@@ -90,7 +90,7 @@ def test_a_loaded_aggregate_is_saved_without_an_event_or_add(
     assert any_shop.orders() == {"o1": (True, 2)}
 
 
-def test_a_dry_run_detaches_loaded_aggregates_and_keeps_unmapped_attributes(
+def test_a_dry_run_detaches_loaded_aggregates_and_restores_unmapped_attributes(
     any_shop: Shop,
 ) -> None:
     def mark(order: Order) -> None:
@@ -102,7 +102,7 @@ def test_a_dry_run_detaches_loaded_aggregates_and_keeps_unmapped_attributes(
         work.register(order, logic=mark)
         work.try_commit()
 
-    assert order.__dict__["note"] == "seen"
+    assert "note" not in order.__dict__
     with pytest.raises(DetachedInstanceError):
         _ = order.paid
 

@@ -1,0 +1,77 @@
+"""Loading of a whole aggregate, for code that cannot load lazily: async code, or after a close.
+
+It completes an instance instead of adding options to a query, because the instance may be new or
+come from the identity map.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+import sqlalchemy as sa
+from sqlalchemy.orm import PassiveFlag, Session, attributes, selectinload
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd_sqlalchemy.session.children import (
+    Relationship,
+    has_children,
+    holds_children,
+    is_content,
+)
+from pragmatic_ddd_sqlalchemy.session.savepoints import State
+
+# The default, and the eager strategies. Any other is a decision not to load.
+_LOADED_STRATEGIES = frozenset({"select", "selectin", "joined", "subquery", "immediate", False})
+_MAX_KEYS = 500
+
+
+def load_whole(session: Session, aggregate: AggregateRoot) -> None:
+    """Load the missing columns, children and links, except for those that the mapping defers."""
+    root: State | None = sa.inspect(aggregate, raiseerr=False)
+    if root is None or root.session is not session:
+        return
+    if not (root.expired_attributes or has_children(root.mapper)):
+        return
+    level = [root]
+    seen: set[State] = set()
+    while level := [state for state in level if state.persistent and state not in seen]:
+        seen.update(level)
+        parents: dict[Relationship, list[State]] = defaultdict(list)
+        for state in level:
+            _load_columns(state)
+            for relationship in filter(is_content, state.mapper.relationships):
+                parents[relationship].append(state)
+        level = []
+        for relationship, states in parents.items():
+            if relationship.lazy in _LOADED_STRATEGIES:
+                _load_relationship(session, relationship, states)
+            if holds_children(relationship):
+                level.extend(_loaded_children(relationship, states))
+
+
+def _load_columns(state: State) -> None:
+    columns = state.mapper.column_attrs
+    for name in list(state.expired_attributes):
+        if name in columns and not columns[name].deferred:
+            getattr(state.obj(), name)  # the first one loads them all
+
+
+def _load_relationship(
+    session: Session, relationship: Relationship, parents: Sequence[State]
+) -> None:
+    missing = [state for state in parents if relationship.key not in state.dict]
+    if len(missing) > 1:  # lazy loading would take one query for each parent
+        mapper = relationship.parent
+        query = sa.select(mapper).options(selectinload(relationship.class_attribute))
+        for start in range(0, len(missing), _MAX_KEYS):
+            keys = [state.identity for state in missing[start : start + _MAX_KEYS]]
+            session.scalars(query.where(sa.tuple_(*mapper.primary_key).in_(keys))).unique().all()
+    for state in missing:
+        getattr(state.obj(), relationship.key)
+
+
+def _loaded_children(relationship: Relationship, parents: Sequence[State]) -> Iterator[State]:
+    for state in parents:
+        if relationship.key in state.dict and relationship.lazy not in {"write_only", "dynamic"}:
+            passive = PassiveFlag.PASSIVE_NO_INITIALIZE
+            children = attributes.get_history(state.obj(), relationship.key, passive).non_deleted()
+            yield from (attributes.instance_state(child) for child in children if child is not None)

@@ -1,0 +1,95 @@
+"""The warning for aggregates that collect events during a unit of work that never sees them."""
+
+import logging
+
+from pragmatic_ddd.domain.aggregate import AggregateRoot, pending_state, untracked_observer
+from pragmatic_ddd.domain.model import ORM_STATE
+
+_logger = logging.getLogger(__name__)
+
+_MAX_NAMES = 5
+
+
+class UntrackedAggregates:
+    """Finds the untracked aggregates that collect events in the current thread or task."""
+
+    __slots__ = ("_found", "_is_watching", "_outer")
+
+    def __init__(self) -> None:
+        self._found: dict[int, AggregateRoot] = {}
+        self._is_watching = False
+        self._outer: UntrackedAggregates | None = None
+
+    def __call__(self, aggregate: AggregateRoot) -> None:
+        """Note an aggregate. A task that has inherited the context may outlive the unit of work."""
+        if self._is_watching:
+            self._found[id(aggregate)] = aggregate
+
+    def __enter__(self) -> None:
+        self.start()
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.stop(report=kind is None)
+
+    def start(self) -> None:
+        """Start watching. Idempotent."""
+        if not self._is_watching:
+            self._outer = self._current()
+            self._is_watching = True
+            untracked_observer.set(self)
+
+    def follow(self) -> None:
+        """Watch this context too. FastAPI runs a sync dependency and its route in separate ones."""
+        if self._is_watching and self._current() is None:
+            untracked_observer.set(self)
+
+    def stop(self, *, report: bool) -> None:
+        """Stop watching. With ``report``, warn of the aggregates that still have their events."""
+        outer = self._outer
+        self._is_watching = False
+        if untracked_observer.get() is self:  # a token could not be reset in another context
+            untracked_observer.set(outer)
+        if not self._found:
+            return
+        forgotten = list(filter(_is_forgotten, self._found.values())) if report else []
+        self._found.clear()
+        if outer is not None and outer._is_watching:  # noqa: SLF001  # of this class
+            for aggregate in forgotten:
+                outer(aggregate)  # the enclosing unit of work may still store it
+        elif forgotten:
+            _warn(forgotten)
+
+    @staticmethod
+    def _current() -> "UntrackedAggregates | None":
+        current = untracked_observer.get()
+        if isinstance(current, UntrackedAggregates) and current._is_watching:  # noqa: SLF001
+            return current
+        return None
+
+
+def _is_forgotten(aggregate: AggregateRoot) -> bool:
+    pending = pending_state(aggregate)
+    if not (pending.is_untracked and pending.events):
+        return False
+    return getattr(vars(aggregate).get(ORM_STATE), "session", None) is None
+
+
+def _warn(aggregates: list[AggregateRoot]) -> None:
+    names = ", ".join(map(_describe, aggregates[:_MAX_NAMES]))
+    if len(aggregates) > _MAX_NAMES:
+        names += f" and {len(aggregates) - _MAX_NAMES} more"
+    _logger.warning(
+        "the events of %s are not stored, because the aggregate was never added to the unit of "
+        "work: call work.add(aggregate), for example in the repository's save(). A handler gets "
+        "`work` from an IUnitOfWork parameter. To discard the events, call "
+        "aggregate.clear_work_unit_state()",
+        names,
+    )
+
+
+def _describe(aggregate: AggregateRoot) -> str:
+    """Name an aggregate and its events without loading an expired attribute."""
+    events = aggregate.triggered_events.snapshot()
+    aggregate_id = events[0].aggregate_id if events else vars(aggregate).get("id")
+    event_types = ", ".join(dict.fromkeys(event.event_type for event in events))
+    return f"{aggregate.aggregate_name} {aggregate_id!r} ({event_types or 'deferred or scheduled'})"
