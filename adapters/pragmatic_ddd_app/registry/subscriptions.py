@@ -99,6 +99,8 @@ class Subscriptions:
         if self.durable is not None and has_jobs:
             self.jobs = JobSubscribers(self, self.durable, self._messaging)
         wiring.outbox._jobs = self.jobs  # noqa: SLF001
+        if wiring.outbox.timers is not None:
+            wiring.outbox.timers._jobs.propagate = self.context.propagate  # noqa: SLF001
 
     @property
     def declared(self) -> Sequence[Subscription]:

@@ -29,6 +29,11 @@ from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
 from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.timers.saga_instances import SagaRows
+from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import (
+    ScheduledJobs,
+    owners_to_keep,
+    with_distinct_keys,
+)
 
 _logger = logging.getLogger(__name__)
 
@@ -60,6 +65,7 @@ class TimerRows:
         self.store = store
         self.outbox = store.table.name
         self.sagas = SagaRows(tables.sagas)
+        self._jobs = ScheduledJobs(self)
         self.timeouts: dict[str, Collection[str]] = {}
         self.subscribed: dict[str, str] = {}
         self.clock: Clock = database_clock
@@ -117,7 +123,7 @@ class TimerRows:
     ) -> dt.timedelta | None:
         """Apply changes in order. Return the time until the first new timer is due, if any."""
         latest: dict[tuple[str, str], dict[str | None, TimerChange]] = {}
-        for change in changes:
+        for change in with_distinct_keys(changes):
             self._check_handled(change)
             if change.name is None:
                 latest.pop(change.owner, None)
@@ -128,7 +134,9 @@ class TimerRows:
             take_write_lock(connection, self.tables.timers)
             effective = [change for by_name in latest.values() for change in by_name.values()]
             with without_snapshot_conflicts(connection):
-                due_in = self._write(connection, effective)
+                now = self.database_time(connection)
+                self._jobs.check_tenants(connection, changes)
+                due_in = self._write(connection, effective, now, keep=owners_to_keep(changes))
         self._on_applied(connection, changes)
         return due_in
 
@@ -174,10 +182,15 @@ class TimerRows:
         return TimerBacklog(overdue=count, oldest_overdue_age=now - utc(oldest or now))
 
     def _write(
-        self, connection: sa.Connection, changes: Sequence[TimerChange]
+        self,
+        connection: sa.Connection,
+        changes: Sequence[TimerChange],
+        now: dt.datetime,
+        *,
+        keep: Collection[tuple[str, str]],
     ) -> dt.timedelta | None:
-        now = self.database_time(connection)
         rows: list[Values] = []
+        keyless_rows: list[Values] = []
         due_times: list[dt.datetime] = []
         cancelled: list[TimerKey] = []
         cleared_owners: list[str] = []
@@ -187,7 +200,8 @@ class TimerRows:
                 # A time in the past would be reported as overdue.
                 due = max(now, due_time(change.due, now))
                 due_times.append(due)
-                rows.append(
+                target = keyless_rows if change.owner in keep else rows
+                target.append(
                     {
                         **self._checked_row(connection, change.message, change.kind),
                         "owner_key": owner_key,
@@ -206,6 +220,7 @@ class TimerRows:
         recreated = {row["owner_key"] for row in rows}
         self._clear(connection, [key for key in cleared_owners if key in recreated])
         self.put(connection, rows)
+        self._jobs.add_without_replacing(connection, keyless_rows)
         self.delete(connection, cancelled)
         self._clear(connection, [key for key in cleared_owners if key not in recreated])
         return min(due_times) - now if due_times else None

@@ -1,0 +1,383 @@
+"""An event or job that is never stored is reported, unless it was discarded on purpose."""
+
+import asyncio
+import contextlib
+import copy
+import gc
+import pickle
+import subprocess
+import sys
+import weakref
+
+import flask
+import pytest
+import sqlalchemy as sa
+import transaction
+import zope.sqlalchemy
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from pragmatic_ddd.application.command_executor import CommandExecutor
+from pragmatic_ddd.domain import MessageCode
+from pragmatic_ddd.errors import DomainError
+from pragmatic_ddd_app import Router, cancel_job, enqueue, record_event
+from tests.adapters.app.test_jobs import Write, writing_router
+from tests.adapters.app.test_record_event import Base, Person, Ticket, step
+from tests.adapters.sqlalchemy.durable.service import HOUR, an_app, rows
+
+JOB = "job durable.write"
+EVENT = "event durable.step of cinema.ticket"
+EVERYTHING = {
+    JOB,
+    EVENT,
+    f"scheduled {JOB}",
+    f"scheduled {EVENT}",
+    "a deferred event of cinema.ticket",
+    "event durable.step of people",
+}
+SOLD_OUT = MessageCode("cinema.sold-out", "sold out")
+
+
+@pytest.fixture
+def app(new_engine, database):
+    Base.metadata.create_all(database)
+    app = an_app(new_engine(), routers=[writing_router()], roles=[])
+    with app.session() as session, session.begin():
+        session.add(Ticket(id=1))
+    yield app
+    Base.metadata.drop_all(database)
+
+
+@pytest.fixture
+def reported(caplog):
+    """Return a function that takes the names out of the warnings so far."""
+
+    def take():
+        gc.collect()
+        warnings = [message for message in caplog.messages if " discarded, because" in message]
+        caplog.clear()
+        lists = [warning.split(" discarded")[0].rsplit(" ", 1)[0] for warning in warnings]
+        names = [name for listed in lists for name in listed.split(", ")]
+        assert len(names) == len(set(names))
+        return set(names)
+
+    return take
+
+
+def raise_everything(session):
+    ticket = session.get_one(Ticket, 1)
+    ticket.collect_event(step(1))
+    ticket.collect_event_later(lambda: step(ticket.id))
+    ticket.schedule_event(step(1), name="expiry", after=HOUR)
+    record_event(session, Person(id=1), step(1))
+    enqueue(session, Write(label=""))
+    enqueue(session, Write(label=""), after=HOUR)
+    return ticket
+
+
+def stored(app):
+    return [name for (name,) in rows(app.engine, "SELECT event_type FROM outbox_message")]
+
+
+@pytest.mark.parametrize("ending", ["close", "reset"])
+def test_what_follows_the_last_commit_is_reported_at_once(app, reported, ending):
+    session = app.session()
+    session.commit()
+    ticket = raise_everything(session)
+    getattr(session, ending)()
+    assert reported() == EVERYTHING
+
+    del session, ticket
+    assert not reported()
+
+
+def test_a_forgotten_commit_is_reported(app, reported):
+    with app.session() as session:
+        raise_everything(session)
+    assert reported() == EVERYTHING
+
+    with app.unit_of_work() as work:
+        raise_everything(work.session)
+    assert reported() == EVERYTHING
+
+    with app.unit_of_work() as work:
+        ticket = Ticket(id=2)
+        ticket.collect_event(step(2))
+        work.register(ticket)
+    assert reported() == {EVENT}
+
+
+def test_an_after_commit_listener_is_reported_unless_another_commit_follows(app, reported):
+    for commits, expected in [(1, {JOB, EVENT}), (2, set())]:
+        with orm.Session(app.engine) as session:
+            ticket = session.get_one(Ticket, 1)
+
+            @sa.event.listens_for(session, "after_commit", once=True)
+            def raise_late(session, ticket=ticket):
+                enqueue(session, Write(label=""))
+                ticket.collect_event(step(1))
+
+            for _ in range(commits):
+                session.commit()
+        assert reported() == expected
+    assert len(stored(app)) == 2
+
+
+def test_an_abandoned_session_is_freed_and_reported_without_sql(app, reported):
+    session = orm.Session(app.engine)
+    session.expire(raise_everything(session))
+    statements = []
+    sa.event.listen(app.engine, "do_execute", lambda *call: statements.append(call))
+    reference = weakref.ref(session)
+    del session
+
+    assert reported() == EVERYTHING
+    assert reference() is None
+    assert not statements
+
+
+@pytest.mark.parametrize("is_reusable", [True, False])
+def test_what_follows_close_is_reported(app, reported, is_reusable):
+    with orm.Session(app.engine, close_resets_only=is_reusable) as session:
+        ticket = session.get_one(Ticket, 1)
+    enqueue(session, Write(label=""))
+    ticket.collect_event(step(1))
+    del session, ticket
+
+    assert reported() == {JOB, EVENT}
+
+
+def test_an_event_that_is_expunged_before_the_commit_is_reported(app, reported):
+    with app.session() as session, session.begin():
+        session.get_one(Ticket, 1).collect_event(step(1))
+        session.flush()
+        session.expunge_all()
+
+    assert reported() == {EVENT}
+
+
+_SCRIPT = """
+import sqlalchemy as sa
+from pragmatic_ddd_app import Application, Job, Router, enqueue
+
+class Mail(Job, name="shop.mail"): ...
+
+router = Router()
+router.subscriber("mail", event_type=Mail)(lambda job: None)
+engine = sa.create_engine("sqlite:///{path}")
+app = Application(engine, metadata=sa.MetaData(), routers=[router], durable=True)
+session = app.session()
+enqueue(session, Mail())
+{ending}
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "count"), [("", 1), pytest.param("raise KeyError", 0, marks=pytest.mark.slow)]
+)
+def test_a_session_that_is_open_at_exit_is_reported(tmp_path, ending, count):
+    script = _SCRIPT.format(path=tmp_path / "shop.db", ending=ending)
+    result = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=False
+    )
+
+    assert result.stderr.count("job shop.mail was discarded") == count, result.stderr
+    assert "Exception ignored" not in result.stderr
+
+
+def test_commits_rollbacks_and_cancellations_are_quiet(app, reported):
+    for ending in ("commit", "rollback"):
+        with app.session() as session:
+            raise_everything(session)
+            getattr(session, ending)()
+        with app.unit_of_work() as work:
+            raise_everything(work.session)
+            getattr(work, ending)()
+    with app.session() as session:
+        savepoint = session.begin_nested()
+        raise_everything(session)
+        savepoint.rollback()
+        cancel_job(session, Write, 1)
+
+    assert not reported()
+
+
+def test_exceptions_are_quiet(app, reported):
+    with contextlib.suppress(KeyError), app.session() as session:
+        raise_everything(session)
+        raise KeyError
+    with contextlib.suppress(KeyError), app.unit_of_work() as work:
+        raise_everything(work.session)
+        raise KeyError
+    for failing_call in ("flush", "commit"):
+        with app.session() as session:
+            enqueue(session, Write(label=""))
+            session.add(Ticket(id=1))
+            with pytest.raises(sa.exc.IntegrityError):
+                getattr(session, failing_call)()
+
+    assert not reported()
+
+
+def test_refusals_are_quiet(app, reported):
+    def refuse(ticket):
+        ticket.collect_event(step(ticket.id))
+        ticket.add_broken_rule(SOLD_OUT)
+
+    with app.session() as session:
+        refuse(raise_everything(session))
+        with pytest.raises(DomainError):
+            session.commit()
+    with app.unit_of_work() as work:
+        refuse(raise_everything(work.session))
+    with app.session() as session:
+        detached = session.get_one(Ticket, 1)
+    for target in (detached, Ticket(id=2), lambda work: work.get(Ticket, 1)):
+        with pytest.raises(DomainError):
+            CommandExecutor(app.unit_of_work).execute(target, refuse)
+    del detached
+
+    assert not reported()
+
+
+def test_dry_runs_are_quiet(app, reported):
+    def refuse(work):
+        raise_everything(work.session)
+        raise DomainError("sold out")
+
+    executor = CommandExecutor(app.unit_of_work)
+    executor.try_execute(lambda work: raise_everything(work.session))
+    executor.try_execute(refuse)
+
+    assert not reported()
+
+
+def test_a_session_that_handles_its_events_is_quiet(app, reported):
+    sessions = orm.sessionmaker(app.engine, info={"pragmatic_ddd.handles_events": True})
+    for is_attached in (False, True):
+        if is_attached:
+            app.outbox.attach(sessions)
+        with sessions() as session:
+            session.get_one(Ticket, 1).collect_event(step(1))
+
+    assert not reported()
+
+
+@pytest.mark.usefixtures("app")
+def test_an_aggregate_that_never_had_a_session_is_quiet(reported):
+    Ticket(id=2).collect_event(step(2))
+
+    assert not reported()
+
+
+def test_an_aggregate_that_another_session_saves_is_quiet(app, reported):
+    for save in (
+        lambda session, ticket: session.add(ticket),
+        lambda session, ticket: session.merge(ticket),
+        lambda session, ticket: session.merge(copy.deepcopy(ticket)),
+        lambda session, ticket: session.add(pickle.loads(pickle.dumps(ticket))),
+    ):
+        with app.session() as session:
+            ticket = session.get_one(Ticket, 1)
+            ticket.collect_event(step(1))
+        with app.session() as session, session.begin():
+            save(session, ticket)
+        del ticket
+
+    assert not reported()
+    assert len(stored(app)) == 4
+
+
+def test_flask_is_quiet_only_about_failed_requests(app, reported):
+    sessions = orm.scoped_session(orm.sessionmaker(app.engine))
+    web = flask.Flask(__name__)
+    web.teardown_appcontext(lambda _: sessions.remove())
+
+    @web.get("/<int:status>")
+    def respond(status):
+        enqueue(sessions, Write(label=""))
+        if status == 500:
+            raise KeyError
+        return "" if status == 200 else flask.abort(status)
+
+    for status, expected in [(409, set()), (500, set()), (200, {JOB})]:
+        assert web.test_client().get(f"/{status}").status_code == status
+        assert reported() == expected
+
+
+@pytest.mark.parametrize("kind", ["session", "aclosing", "unit of work"])
+def test_async_code_is_reported_only_if_it_forgets_to_commit(app, reported, kind):
+    async def main():
+        engine = create_async_engine(app.engine.url.set(drivername="sqlite+aiosqlite"))
+        router = Router()
+        router.subscriber("writer", event_type=Write)(lambda job: None)
+        async_app = an_app(engine, routers=[router], roles=[])
+        begin = {
+            "session": lambda: AsyncSession(engine),
+            "aclosing": lambda: contextlib.aclosing(AsyncSession(engine)),
+            "unit of work": async_app.unit_of_work,
+        }[kind]
+        found = {}
+        for ending in ("commit", "rollback", KeyError, asyncio.CancelledError, None):
+            with contextlib.suppress(KeyError, asyncio.CancelledError):
+                async with begin() as work:
+                    await getattr(work, "session", work).run_sync(raise_everything)
+                    if isinstance(ending, str):
+                        await getattr(work, ending)()
+                    elif ending:
+                        raise ending
+            if names := reported():
+                found[ending] = names
+        enqueue(AsyncSession(engine), Write(label=""))
+        found["abandoned"] = reported()
+        await engine.dispose()
+        return found
+
+    assert asyncio.run(main()) == {None: EVERYTHING, "abandoned": {JOB}}
+
+
+def test_awaiting_a_function_that_sends_no_statement_names_the_mistake(app):
+    async def main(session):
+        for _ in range(20):  # Python rewrites the bytecode of a call that is repeated
+            with pytest.raises(TypeError, match=r"enqueue\(\) is not a coroutine"):
+                await enqueue(session, Write(label=""), after=HOUR)
+        with pytest.raises(TypeError, match=r"cancel_job\(\) is not a coroutine"):
+            await cancel_job(session, Write, 1)
+        with pytest.raises(TypeError, match=r"record_event\(\) is not a coroutine"):
+            await record_event(session, Person(id=1), step(1))
+        assert await asyncio.sleep(0, enqueue(session, Write(label=""))) is None
+
+    with app.session() as session, session.begin():
+        asyncio.run(main(session))
+
+    assert stored(app) == ["durable.write"]
+
+
+@pytest.mark.parametrize("scope", ["factory", "request"])
+def test_zope_commits_a_request_that_changes_no_row(app, reported, scope):
+    sessions = orm.sessionmaker(app.engine)
+    if scope == "factory":
+        manager = transaction.manager
+        zope.sqlalchemy.register(sessions)
+        session = sessions()
+    else:  # as in Pyramid
+        manager = transaction.TransactionManager(explicit=True)
+        session = sessions()
+        zope.sqlalchemy.register(session, transaction_manager=manager)
+
+    with manager:
+        enqueue(session, Write(label=""))
+    with manager:
+        session.get_one(Ticket, 1).collect_event(step(1))
+    with manager as request:
+        request.addBeforeCommitHook(enqueue, (session, Write(label="")))
+    manager.begin()
+    raise_everything(session)
+    manager.abort()
+    assert sorted(stored(app)) == ["durable.step", "durable.write", "durable.write"]
+    assert not reported()
+
+    with manager as request:
+        request.addAfterCommitHook(lambda _: enqueue(session, Write(label="")))
+    session.close()
+    assert reported() == {JOB}
