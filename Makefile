@@ -21,7 +21,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-all test-mysql check format services services-install services-stop services-status e2e cdc model model-durable overlap once faults soak guards bench bench-peers docs lock wheel clean
+.PHONY: help setup demo demo-console test test-all test-mysql check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -83,6 +83,9 @@ model: $(READY) ## Run the model-based outbox test; SEED=7, EXAMPLES=2000
 
 model-durable: $(READY) ## Run the model-based test of deliveries and timers on each running database; SEED=7, RUNS=200
 	$(BIN)/pytest tests/model/durable -m slow
+
+model-aggregates: $(READY) ## Run the model-based test of aggregates and commands on each running database; SEED=7, RUNS=50
+	$(BIN)/pytest tests/model/aggregates -m slow
 
 overlap: $(READY) ## Overlap two operations at each SQL statement; QUICK=1, SEED=7, PARTS="mariadb publish"
 	$(PYTHON) tests/services start postgresql mariadb

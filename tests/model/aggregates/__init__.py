@@ -1,0 +1,1 @@
+"""A seeded model of one aggregate, whose stored state must equal the result of its events."""
