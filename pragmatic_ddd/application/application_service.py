@@ -26,7 +26,7 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 # Not frozen, so that a subclass can keep dependencies. Without a hook on assignment, a subclass can
 # still be frozen. Released programs may compare and hash services.
-@attrs.define(unsafe_hash=True, on_setattr=attrs.setters.NO_OP)
+@attrs.define(init=False, unsafe_hash=True, on_setattr=attrs.setters.NO_OP)
 class ApplicationService:
     """Executes commands on new aggregates and on aggregates loaded by id.
 
@@ -40,6 +40,11 @@ class ApplicationService:
     commands: ICommandExecutor = attrs.field(
         validator=[is_not_transaction, implements(ICommandExecutor)]
     )
+
+    def __init__(self, commands: ICommandExecutor) -> None:
+        field = attrs.fields(ApplicationService).commands
+        field.validator(self, field, commands)  # attrs.validate would read a subclass's fields
+        object.__setattr__(self, "commands", commands)  # a subclass may be frozen
 
     def _create(
         self, make: Callable[[], AggregateT], *, rule: IRuleValidator[AggregateT] | None = None

@@ -12,6 +12,7 @@ import dataclasses
 import functools
 import inspect
 import re
+import sys
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, TypeAlias
 
@@ -178,7 +179,10 @@ def copy_of_default(default: object) -> object:
     """Copy the mutable parts of a default. Others, such as a lock in a list, stay shared."""
     if not _is_mutable(default):
         return default
-    copied: Any = copy.copy(default)
+    try:
+        copied: Any = copy.copy(default)
+    except TypeError:  # such as a MappingProxyType
+        return default
     if isinstance(copied, dict):
         for key, value in list(copied.items()):
             copied[key] = copy_of_default(value)
@@ -244,7 +248,8 @@ def _placeholders(
         if name in vars(cls) and not is_init_var:  # attrs has not made it a field
             continue
         # An inherited attribute, such as Entity.created_at, would pass for the default.
-        if needs_defaults or isinstance(declaration, dataclasses.Field) or hasattr(cls, name):
+        hides_attribute = hasattr(cls, name) and (is_init_var or _imports_dataclass(cls))
+        if needs_defaults or isinstance(declaration, dataclasses.Field) or hides_attribute:
             field = _as_field(declaration)
             if not needs_defaults:
                 field.default = dataclasses.MISSING
@@ -253,6 +258,15 @@ def _placeholders(
                 field.default_factory = _Copies(field.default)
                 field.default = dataclasses.MISSING
             yield name, field
+
+
+def _imports_dataclass(cls: type) -> bool:
+    """Spare other classes a placeholder, which a decorator of attrs would take for a default."""
+    module_globals = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+    return any(
+        value is dataclasses or value is dataclasses.dataclass
+        for value in list(module_globals.values())
+    )
 
 
 def _init_vars(cls: type) -> dict[str, dataclasses.Field[Any]]:

@@ -30,7 +30,8 @@ class IdType(sa.types.TypeDecorator[T]):
     cache_ok = True
 
     def __init__(self, kind: type[T]) -> None:
-        described = id_class(cast("type", kind)) if isinstance(kind, type) else None
+        given: object = kind
+        described = id_class(given) if isinstance(given, type) else None
         if described is None or kind.__hash__ in (None, object.__hash__):
             raise TypeError(
                 "kind must be a subclass of str, int or UUID, or a frozen value object with one "

@@ -4,6 +4,7 @@ import dataclasses
 import datetime as dt
 import inspect
 import itertools
+import types
 
 import attrs
 import pytest
@@ -79,13 +80,14 @@ def test_each_instance_has_its_own_copy_of_a_default(base):
     class Cart(base):
         groups: dict[str, list[str]] = {"gifts": []}  # noqa: RUF012
         codes: set[str] = attrs.field(default=set())
+        rates: object = types.MappingProxyType({})
 
     first = Cart(id=1)
     first.groups["gifts"].append("cup")
     first.codes.add("half")
 
     assert (Cart(id=2).groups, Cart(id=2).codes) == ({"gifts": []}, set())
-    assert list(inspect.signature(Cart).parameters)[-2:] == ["groups", "codes"]
+    assert list(inspect.signature(Cart).parameters)[-3:] == ["groups", "codes", "rates"]
 
 
 @each_base
@@ -149,6 +151,10 @@ def test_an_application_service_keeps_its_dependencies():
     @attrs.frozen
     class Frozen(ApplicationService):
         prices: tuple
+
+        def __init__(self, commands, prices):
+            super().__init__(commands)
+            object.__setattr__(self, "prices", prices)
 
     @dataclasses.dataclass
     class Data(ApplicationService):

@@ -149,7 +149,8 @@ class HistoryOperations:
     def _search(self, aggregate_type: str, aggregate_id: AnyId) -> AggregateSearch:
         if aggregate_type != "":
             _check_key("aggregate_type", aggregate_type)
-        _check_key("aggregate_id", id_text(aggregate_id) if is_id(aggregate_id) else aggregate_id)
+        key = id_text(aggregate_id) if is_id(aggregate_id) else aggregate_id
+        _check_key("aggregate_id", key)  # type: ignore[arg-type]  # it rejects other types
         return AggregateSearch(self._rows, self.group, aggregate_type, id_text(aggregate_id))
 
     def _as_stored(self, search: AggregateSearch) -> tuple[AggregateSearch, list[str]]:
