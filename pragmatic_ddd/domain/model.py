@@ -154,7 +154,7 @@ def hide_from_pydantic(
     cls.__annotations__.update({name: _NOT_A_FIELD for name in fields if name not in declared})
     for name, default in defaults.items():
         if inspect.getattr_static(cls, name) is default and name not in vars(cls):
-            type.__setattr__(cls, name, _InstanceDefault(default))
+            type.__setattr__(cls, name, InstanceDefault(default))
     # pydantic has no option for this warning, and these attributes are meant to be redeclared.
     warnings.filterwarnings(
         "ignore",
@@ -165,7 +165,7 @@ def hide_from_pydantic(
 
 
 @attrs.frozen
-class _InstanceDefault:
+class InstanceDefault:
     """A default that instances have, but their class does not."""
 
     value: object

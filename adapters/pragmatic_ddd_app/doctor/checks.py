@@ -4,11 +4,9 @@ import contextlib
 import datetime as dt
 import functools
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Any
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.orm import Mapper
 
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import (
@@ -30,7 +28,6 @@ from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
 from pragmatic_ddd.application.log_lines import describe_error
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
-from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import ConsumerLag, OutboxMode
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
@@ -71,6 +68,7 @@ from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import CheckSkippe
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.read_models.history import read_history, unknown_events_problem
 from pragmatic_ddd_sqlalchemy.read_models.review import long_transactions
+from pragmatic_ddd_sqlalchemy.unmapped_fields import roots_in, unmapped_aggregate_fields
 
 _MIB = 1024 * 1024
 _MAX_COUNTED_LETTERS = 100
@@ -160,16 +158,7 @@ class ApplicationChecks:
             )
 
     def _aggregates(self) -> Iterator[Problem]:
-        metadata = self.wiring.metadata
-        mapped: list[Mapper[Any] | None] = [
-            sa.inspect(cls, raiseerr=False) for cls in dict.fromkeys(_subclasses(AggregateRoot))
-        ]
-        mappers = [
-            mapper
-            for mapper in mapped
-            if mapper is not None
-            and any(getattr(table, "metadata", None) is metadata for table in mapper.tables)
-        ]
+        mappers = roots_in(self.wiring.metadata)
         if not mappers:
             raise CheckSkippedError("no aggregate is mapped to a table in metadata")
         for mapper in mappers:
@@ -182,6 +171,8 @@ class ApplicationChecks:
                     f"add Versioned to the bases of {name}, or set its mapper's version_id_col, "
                     "and add the column in a migration",
                 )
+        for field in unmapped_aggregate_fields(self.wiring.metadata):
+            yield warning(field.problem, field.fix)
 
     def _settings(self) -> Iterator[Problem]:
         settings, events = self.wiring.settings, self.messaging.events
@@ -407,13 +398,6 @@ def _with_command(finding: Finding) -> Finding:
         return finding
     fix = f"run `pragmatic-ddd topics create`; alternatively: {finding.fix}"
     return attrs.evolve(finding, fix=fix)
-
-
-def _subclasses(cls: type) -> Iterator[type]:
-    subclasses: list[type] = cls.__subclasses__()
-    for one in subclasses:
-        yield one
-        yield from _subclasses(one)
 
 
 def _packet_problems(largest_payload_bytes: int, connection: sa.Connection) -> Iterator[Problem]:

@@ -29,6 +29,7 @@ from pragmatic_ddd_app.wiring.notifier import Senders
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_app.wiring.retention import InboxPurge
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.unmapped_fields import warn_of_unmapped_fields
 
 _logger = logging.getLogger(__name__)
 
@@ -100,6 +101,7 @@ class Runtime:
             uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
             stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
             subscriptions.warn_of_missing_routers(roles)
+            warn_of_unmapped_fields(wiring.metadata)
             if roles:
                 self._mismatches.report_at_start()
             if subscriptions.jobs is not None:

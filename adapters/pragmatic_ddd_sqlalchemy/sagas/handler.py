@@ -34,8 +34,10 @@ from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaStatus, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT, SagaRow, TimerRow
 from pragmatic_ddd_sqlalchemy.keys import bindable_key, key_value
-from pragmatic_ddd_sqlalchemy.sagas.mutations import tracking_mutations
+from pragmatic_ddd_sqlalchemy.sagas.fields import warn_of_unmapped_values
 from pragmatic_ddd_sqlalchemy.sagas.restart import with_fresh_state
+from pragmatic_ddd_sqlalchemy.session.children import child_classes
+from pragmatic_ddd_sqlalchemy.session.mutations import flag_possible_changes
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.timers.firing import TIMER_HEADER
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows, message_in
@@ -309,8 +311,11 @@ class _Instance:
             return
         method_name, _ = self.handler.steps[event.event_type]
         method = getattr(saga, method_name)
-        with tracking_mutations(self.session, saga):
-            result = synchronous_result(method.__qualname__, method(event))
+        result = synchronous_result(method.__qualname__, method(event))
+        classes = child_classes(class_mapper(type(saga)))
+        for part in (saga, *(child for child in self.session if isinstance(child, classes))):
+            flag_possible_changes(part)  # a saga is locked, so a needless UPDATE loses nothing
+            warn_of_unmapped_values(part)
         if isinstance(result, DomainEvent):
             raise TypeError(f"{method.__qualname__} returned an event: pass it to collect_event()")
         if saga_key(saga) != self.row["saga_key"]:

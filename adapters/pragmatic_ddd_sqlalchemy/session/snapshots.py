@@ -18,7 +18,6 @@ from sqlalchemy.orm import (
     ColumnProperty,
     CompositeProperty,
     Mapper,
-    RelationshipProperty,
     attributes,
 )
 
@@ -26,7 +25,11 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.column_types.enum_value import EnumValueType
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
 from pragmatic_ddd_sqlalchemy.column_types.utc_instant import UtcInstantType
-from pragmatic_ddd_sqlalchemy.session.children import Relationship, holds_children, root_mappers
+from pragmatic_ddd_sqlalchemy.session.children import (
+    declared_relationships,
+    holds_children,
+    root_mappers,
+)
 from pragmatic_ddd_sqlalchemy.session.fingerprints import (
     IMMUTABLE,
     Comparison,
@@ -199,7 +202,7 @@ class _AggregateMappers:
     def configured(self, mapper: Mapper[Any], cls: type) -> None:
         if issubclass(cls, AggregateRoot) or not self.members.isdisjoint(mapper.iterate_to_root()):
             self.add(mapper)
-        for relationship in _relationships(mapper):
+        for relationship in declared_relationships(mapper):
             if relationship.backref:  # it may have made this class a child of the target
                 for target in self.members.intersection(relationship.mapper.self_and_descendants):
                     self.add(target)
@@ -213,7 +216,7 @@ class _AggregateMappers:
             self.inspected.add(mapper)
             if mutable := _find_mutable_attributes(mapper):
                 mutable.listen(mapper)
-        for relationship in filter(holds_children, _relationships(mapper)):
+        for relationship in filter(holds_children, declared_relationships(mapper)):
             for child in relationship.mapper.self_and_descendants:
                 if child not in self.members:
                     self.add(child)
@@ -241,10 +244,6 @@ def mutable_attributes(cls: type) -> MutableAttributes | None:
 def copy_snapshots(source: State, target: State) -> None:
     """Give an object the snapshots of the one whose values it has received without a query."""
     target.info[_SNAPSHOTS] = dict(source.info.get(_SNAPSHOTS, {}))
-
-
-def _relationships(mapper: Mapper[Any]) -> list[Relationship]:
-    return [prop for prop in mapper.iterate_properties if isinstance(prop, RelationshipProperty)]
 
 
 def _find_mutable_attributes(mapper: Mapper[Any]) -> MutableAttributes | None:

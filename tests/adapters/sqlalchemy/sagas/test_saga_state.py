@@ -148,6 +148,7 @@ class Tour(Base, Versioned, Saga, name="state.tour"):
         self.legs[0].visited = True
         self.position = Position(5, 5)
         self.position.x += 1
+        self.x += 10
 
 
 class Forgetful(Base, Versioned, Saga, name="state.forgetful"):

@@ -1,0 +1,215 @@
+"""Finds the fields of roots, sagas and their children that have no column.
+
+They only cause warnings, because an attribute may also be a constant or a temporary value. Nothing
+here configures a mapper: if a model is not imported yet, that would break the mapping permanently.
+"""
+
+import ast
+import functools
+import inspect
+import re
+import textwrap
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapper
+
+from pragmatic_ddd.domain import AggregateRoot, Entity, Saga
+from pragmatic_ddd.domain.annotations import annotations_of
+from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
+from pragmatic_ddd_sqlalchemy.session.children import (
+    CHILD,
+    Relationship,
+    declared_relationships,
+    holds_children,
+    root_mappers,
+)
+
+_LIBRARIES = frozenset(
+    {
+        "flask_sqlalchemy",
+        "pragmatic_ddd",
+        "pragmatic_ddd_sqlalchemy",
+        "pydantic",
+        "sqlalchemy",
+        "sqlmodel",
+    }
+)
+_CLASS_SETTINGS = frozenset(
+    {
+        "aggregate_name",
+        "operation_registry",
+        "metadata",
+        "registry",
+        "type_annotation_map",
+        "model_config",
+        "query",
+    }
+)
+_NOT_STATE = re.compile(r"\b(ClassVar|InitVar|KW_ONLY|_KW_ONLY_TYPE)\b")
+_FINAL = re.compile(r"\bFinal\b")
+_AUDIT_METHODS = {
+    "mark_created": "created_at",
+    "mark_modified": "updated_at",
+    "mark_deleted": "is_deleted",
+}
+
+
+def roots_in(metadata: sa.MetaData) -> list[Mapper[Any]]:
+    """Return the mappers of the aggregates and sagas that have a table in ``metadata``."""
+    return [
+        mapper
+        for mapper in root_mappers()
+        if any(getattr(table, "metadata", None) is metadata for table in mapper.tables)
+    ]
+
+
+def unmapped_aggregate_fields(metadata: sa.MetaData) -> list[UnmappedField]:
+    """Return the unmapped fields of the aggregates in ``metadata``, except for sagas."""
+    return find_unmapped(root for root in roots_in(metadata) if not issubclass(root.class_, Saga))
+
+
+def warn_of_unmapped_fields(metadata: sa.MetaData) -> None:
+    """Log the result of ``unmapped_aggregate_fields``."""
+    for field in unmapped_aggregate_fields(metadata):
+        field.warn()
+
+
+def find_unmapped(roots: Iterable[Mapper[Any]]) -> list[UnmappedField]:
+    """Return the unmapped fields that some roots and their children declare or assign."""
+    names: dict[Mapper[Any], set[str]] = {}
+    pending = list(roots)
+    while pending:
+        mapper = pending.pop(0)
+        if mapper not in names:
+            names[mapper] = _unmapped_names(mapper)
+            for child in _children(mapper):
+                pending += child.self_and_descendants
+    fields = []
+    for mapper, unmapped in names.items():
+        inherited = () if mapper.inherits is None else names.get(mapper.inherits, ())
+        fields += [
+            UnmappedField(mapper.class_, name) for name in sorted(unmapped) if name not in inherited
+        ]
+    return fields
+
+
+def _unmapped_names(mapper: Mapper[Any]) -> set[str]:
+    cls = mapper.class_
+    names: set[str] = set()
+    rebuilt: set[str] = set()
+    for owner in cls.__mro__:
+        if owner.__module__.partition(".")[0] in _LIBRARIES:
+            continue
+        names.update(_declared_fields(owner))
+        for method in _methods(owner):
+            is_reconstructor = any(
+                "reconstructor" in ast.unparse(node) for node in method.decorator_list
+            )
+            (rebuilt if is_reconstructor else names).update(
+                _assigned_attributes(cls, owner, method)
+            )
+    names -= rebuilt
+    names -= {"id", "version"}  # the primary key replaces one, and the other has its own warning
+    names -= {name for name, _, _ in _future_backrefs(mapper)}
+    return {name for name in names if is_unmapped(cls, name)}
+
+
+def _declared_fields(owner: type) -> Iterator[str]:
+    annotations = annotations_of(owner)
+    members = vars(owner)
+    for name in annotations.keys() | members.keys():
+        annotation = str(annotations.get(name, ""))
+        is_constant = name in members and (name in _CLASS_SETTINGS or _FINAL.search(annotation))
+        if is_constant or name.isupper() or _NOT_STATE.search(annotation):
+            continue
+        # An empty collection is meant to be filled.
+        if annotation or (type(members.get(name)) in (dict, list, set) and not members[name]):
+            yield name
+
+
+def _methods(owner: type) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
+    members = dict(vars(owner))
+    if (mapper := members.get("__mapper__")) is not None:  # mapping has replaced the constructor
+        members["__init__"] = mapper.class_manager.original_init
+    for member in members.values():
+        function = member.fset if isinstance(member, property) else member
+        if inspect.isfunction(function):
+            definition = _parse(function)
+            if isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef):
+                yield definition
+
+
+@functools.lru_cache(maxsize=1000)
+def _parse(function: Callable[..., object]) -> ast.stmt | None:
+    try:
+        return ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
+    except Exception:  # noqa: BLE001  # its source may be missing, or edited since the import
+        return None
+
+
+def _assigned_attributes(cls: type, owner: type, method: ast.AST) -> Iterator[str]:
+    for node in ast.walk(method):
+        match node:
+            case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
+                is_mangled = name.startswith("__") and not name.endswith("__")
+                yield f"_{owner.__name__.lstrip('_')}{name}" if is_mangled else name
+            case ast.Attribute(value=ast.Name(id="self"), attr=name) if name in _AUDIT_METHODS:
+                if getattr(cls, name, None) is getattr(Entity, name):
+                    yield _AUDIT_METHODS[name]
+
+
+def _children(parent: Mapper[Any]) -> Iterator[Mapper[Any]]:
+    for relationship in declared_relationships(parent):
+        if parent.configured:
+            if holds_children(relationship):
+                yield relationship.mapper
+        elif target := _target(relationship):
+            options = {"viewonly": relationship.viewonly, "info": relationship.info}
+            if _may_own(target, options) and (
+                relationship.cascade.delete or _refers_to(target, parent)
+            ):
+                yield target
+    for _, target, options in _future_backrefs(parent):
+        if _may_own(target, options) and _refers_to(target, parent):
+            yield target
+
+
+def _future_backrefs(mapper: Mapper[Any]) -> Iterator[tuple[str, Mapper[Any], dict[str, Any]]]:
+    """Yield the name, target and options of each relationship that configuring will add."""
+    for other in mapper.registry.mappers:
+        for relationship in () if other.configured else declared_relationships(other):
+            backref = relationship.backref
+            if backref and (target := _target(relationship)) and mapper.isa(target):
+                name, options = (backref, {}) if isinstance(backref, str) else backref
+                yield name, other, options
+
+
+def _target(relationship: Relationship) -> Mapper[Any] | None:
+    """Resolve a relationship's target. Reading its ``mapper`` would configure all mappers."""
+    target: Any = relationship.argument  # a name, a class, a mapper, an alias or a function
+    if isinstance(target, str):
+        for mapper in relationship.parent.registry.mappers:
+            if f".{mapper.class_.__module__}.{mapper.class_.__name__}".endswith(f".{target}"):
+                return mapper
+        return None
+    try:
+        resolved: Mapper[Any] = sa.inspect(
+            target() if inspect.isfunction(target) else target
+        ).mapper
+    except Exception:  # noqa: BLE001  # its class is not imported yet; the first commit checks it
+        return None
+    return resolved
+
+
+def _may_own(target: Mapper[Any], options: dict[str, Any]) -> bool:
+    is_included = not options.get("viewonly") and (options.get("info") or {}).get(CHILD, True)
+    return is_included and not issubclass(target.class_, AggregateRoot)
+
+
+def _refers_to(child: Mapper[Any], parent: Mapper[Any]) -> bool:
+    """Compare table names, because resolving a foreign key needs its table to be imported."""
+    keys = [key for table in child.tables for key in table.foreign_keys]
+    referred = {name for key in keys for name in key.target_fullname.split(".")[-2:-1]}
+    return any(table.name in referred for table in parent.tables)

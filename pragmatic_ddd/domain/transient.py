@@ -1,0 +1,81 @@
+"""Attributes of a mapped class that have no column, and the warning about them.
+
+A class lists those that it omits on purpose in ``__transient__``. Unlike a field option, such a
+name works with attrs, dataclasses, declarative classes and SQLModel, and needs no import.
+"""
+
+import functools
+import logging
+from typing import NamedTuple
+
+from pragmatic_ddd.domain.model import InstanceDefault
+
+_logger = logging.getLogger(__name__)
+
+_INTERNAL_PREFIXES = ("__", "_sa_", "_AssociationProxy_")
+
+
+class UnmappedField(NamedTuple):
+    """An attribute whose value is lost when its object is loaded again."""
+
+    owner: type
+    name: str
+
+    @property
+    def problem(self) -> str:
+        """What is wrong."""
+        return f"{self.owner.__qualname__}.{self.name} is not mapped, so its value is not stored"
+
+    @property
+    def fix(self) -> str:
+        """How to store the attribute, or to declare that it is not stored."""
+        public_name = self.name.lstrip("_")
+        mapping = "map it to a column, and add that in a migration"
+        if public_name in getattr(getattr(self.owner, "__mapper__", None), "columns", ()):
+            mapping = f'map it, as in properties={{"{self.name}": table.c.{public_name}}}'
+        return f'{mapping}; if it need not be stored, declare __transient__ = ("{self.name}",)'
+
+    def warn(self) -> None:
+        """Log the problem and its fix."""
+        _reported_names(self.owner).add(self.name)
+        _logger.warning("%s: %s", self.problem, self.fix)
+
+    def warn_once(self) -> None:
+        """Log the problem, unless this process has already done so."""
+        if self.name not in _reported_names(self.owner):
+            self.warn()
+
+
+def is_unmapped(cls: type, name: str) -> bool:
+    """Return whether an attribute of a mapped class is neither mapped nor declared as transient."""
+    if name.startswith(_INTERNAL_PREFIXES):
+        return False
+    # Mapped attributes are descriptors. Asking the mapper could configure it too early.
+    declared = next((vars(owner)[name] for owner in cls.__mro__ if name in vars(owner)), None)
+    is_mapped = hasattr(declared, "__get__") and not isinstance(declared, InstanceDefault)
+    return not is_mapped and name not in _transient_names(cls)
+
+
+def warn_if_unmapped(instance: object, **values: object) -> None:
+    """Log those of the values, other than ``None``, that a mapped class has no column for."""
+    cls = type(instance)
+    if hasattr(cls, "__mapper__"):
+        for name, value in values.items():
+            if value is not None and is_unmapped(cls, name):
+                UnmappedField(cls, name).warn_once()
+
+
+def _transient_names(cls: type) -> set[str]:
+    names: set[str] = set()
+    for owner in cls.__mro__:
+        declared = vars(owner).get("__transient__", ())
+        if isinstance(declared, str):  # as for __slots__
+            names.add(declared)
+        elif isinstance(declared, tuple | list | set | frozenset):
+            names.update(declared)
+    return names
+
+
+@functools.lru_cache(maxsize=1000)
+def _reported_names(_owner: type) -> set[str]:
+    return set()
