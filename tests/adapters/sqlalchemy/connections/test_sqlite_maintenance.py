@@ -27,9 +27,9 @@ from tests.adapters.sqlalchemy.durable.service import HOUR, MILLISECOND, Echo, S
 _SETUPS = [
     "unprepared",
     "unprepared aiosqlite",
-    "unprepared wal",
+    pytest.param("unprepared wal", marks=pytest.mark.slow),
     "prepared wal",
-    "prepared wal aiosqlite",
+    pytest.param("prepared wal aiosqlite", marks=pytest.mark.slow),
     pytest.param("unprepared wal aiosqlite", marks=pytest.mark.slow),
     pytest.param(
         "unprepared always-begun",
