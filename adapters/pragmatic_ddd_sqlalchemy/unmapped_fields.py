@@ -96,7 +96,11 @@ def find_unmapped(roots: Iterable[Mapper[Any]]) -> list[UnmappedField]:
 
 
 def _unmapped_names(mapper: Mapper[Any]) -> set[str]:
-    cls = mapper.class_
+    return unmapped_attributes(mapper.class_) - {name for name, _, _ in _future_backrefs(mapper)}
+
+
+def unmapped_attributes(cls: type) -> set[str]:
+    """Return what the user's code declares or assigns, and is neither mapped nor transient."""
     names: set[str] = set()
     rebuilt: set[str] = set()
     for owner in cls.__mro__:
@@ -112,7 +116,6 @@ def _unmapped_names(mapper: Mapper[Any]) -> set[str]:
             )
     names -= rebuilt
     names -= {"id", "version"}  # the primary key replaces one, and the other has its own warning
-    names -= {name for name, _, _ in _future_backrefs(mapper)}
     return {name for name in names if is_unmapped(cls, name)}
 
 

@@ -1,0 +1,1 @@
+"""``map_aggregate``, which maps a domain model that does not import SQLAlchemy."""

@@ -1,0 +1,93 @@
+"""The lists that hold child entities, and keep their order.
+
+SQLAlchemy's ``ordering_list`` ignores ``sort`` and ``reverse``. Its lists also take a swap of two
+items for the removal of one, which ``delete-orphan`` then deletes.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Any, SupportsIndex, cast
+
+from sqlalchemy.orm.collections import collection
+
+from pragmatic_ddd.domain.typed_ids import id_class
+from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+
+POSITION_ATTRIBUTE = "_stored_position"
+
+
+class ChildList(list[Any]):
+    """A list that removes and appends all its children to reorder them."""
+
+    @collection.appender
+    def _append_loaded(self, child: object) -> None:
+        """The ORM fills the list through this, so that loading changes no position."""
+        list.append(self, child)
+
+    @collection.internally_instrumented
+    def __setitem__(self, index: Any, value: Any) -> None:  # noqa: ANN401  # an item or a slice
+        children = list(self)
+        children[index] = value
+        self._replace(children)
+
+    @collection.internally_instrumented
+    def insert(self, index: SupportsIndex, child: object) -> None:
+        self._replace([*self[:index], child, *self[index:]])
+
+    def sort(self, *, key: Any = None, reverse: bool = False) -> None:  # noqa: ANN401  # as in list
+        self._replace(sorted(self, key=key, reverse=reverse))
+
+    def reverse(self) -> None:
+        self._replace(self[::-1])
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # By default, a copy would append the children, which the ORM would take for a change.
+        return type(self), (list(self),), vars(self)
+
+    @staticmethod
+    def store_order(children: Sequence[Any]) -> None:
+        """React to a new order. Here, the children have a ``position`` field of their own."""
+
+    def _replace(self, children: list[Any]) -> None:
+        # This also marks the parent as changed, so that a savepoint's rollback reloads the order.
+        self.clear()
+        self.extend(children)
+        self.store_order(children)
+
+
+class NumberedChildList(ChildList):
+    """Stores its order in the ``position`` column. A removal leaves a gap."""
+
+    def append(self, child: object) -> None:
+        last = getattr(self[-1], POSITION_ATTRIBUTE) if self else None
+        list.append(self, child)
+        if last is None:
+            self.store_order(self)
+        else:
+            setattr(child, POSITION_ATTRIBUTE, last + 1)
+
+    @staticmethod
+    def store_order(children: Sequence[Any]) -> None:
+        for position, child in enumerate(children):
+            setattr(child, POSITION_ATTRIBUTE, position)
+
+
+class KeyOrderedChildList(ChildList):
+    """Is loaded in the order of the children's integer ids."""
+
+    @staticmethod
+    def store_order(children: Sequence[Any]) -> None:
+        # The database gives a new child the highest id.
+        ids = [math.inf if child.id is None else _as_integer(child.id) for child in children]
+        if ids != sorted(ids):
+            warn_once(
+                f"the order of a list of {type(children[0]).__qualname__} is not stored, so it "
+                "will be loaded in the order of the ids",
+                "add an integer column named position to its table",
+            )
+
+
+def _as_integer(identity: object) -> int:
+    kind: type = type(identity)
+    described = id_class(kind)
+    return cast("int", described.unwrap(identity) if described else identity)  # its column is one

@@ -1,0 +1,184 @@
+"""Assigns a table's columns to the fields of an entity and of its value objects."""
+
+import dataclasses
+import enum
+import inspect
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.domain.annotations import signature_of
+from pragmatic_ddd.domain.model import is_pydantic_model
+from pragmatic_ddd.domain.typed_ids import field_names, id_class
+from pragmatic_ddd_sqlalchemy.column_types import EnumValueType, IdType, ValueObjectType
+from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
+from pragmatic_ddd_sqlalchemy.mapping.value_objects import ValueLayout
+
+
+@attrs.define
+class ColumnAssignment:
+    """The columns of one entity class. Its methods raise ``TypeError`` for what cannot be stored.
+
+    Attributes:
+        attributes: The column of each mapped attribute.
+        values: The fields that are value objects with a column for each of their own fields.
+    """
+
+    entity_class: type
+    table: sa.Table
+    attributes: dict[str, sa.Column[Any]] = attrs.field(factory=dict)
+    values: dict[str, ValueLayout] = attrs.field(factory=dict)
+    _users: dict[str, str] = attrs.field(factory=dict)  # the field that has taken each column
+
+    def add_field(self, name: str, annotation: FieldType) -> None:
+        """Find the column or columns of a field."""
+        path = f"{self.entity_class.__name__}.{name}"
+        key = name if name in self.table.c else name.lstrip("_")
+        if self._is_split(key, annotation):
+            self.values[name] = self._layout(path, key, annotation)
+        else:
+            self.attributes[name] = self._take(path, key, annotation)
+
+    def add_other_columns(self) -> None:
+        """Map the columns without a field, such as foreign keys and audit columns."""
+        taken = {column.key for column in self.attributes.values()}
+        for column in self.table.columns:
+            if column.key not in taken:
+                self._add_attribute(column)
+
+    def _is_split(self, key: str, annotation: FieldType) -> bool:
+        """Return whether a value object is stored as its fields, rather than as a whole."""
+        names = field_names(annotation.kind) if isinstance(annotation.kind, type) else []
+        column = self.table.c.get(key)
+        if column is None:
+            return bool(names)
+        return len(names) == 1 and not column.primary_key and not _holds_objects(column.type)
+
+    def _layout(self, path: str, key: str, annotation: FieldType) -> ValueLayout:
+        kind = annotation.kind
+        has_own_column = key in self.table.c
+        has_parts = any(column.key.startswith(f"{key}_") for column in self.table.columns)
+        if not (has_own_column or has_parts):
+            raise self._no_column(path, key, annotation)
+        arguments = _constructor_arguments(path, kind)
+        parts: dict[str, str | ValueLayout] = {}
+        for name in arguments:
+            part_path = f"{path}.{name}"
+            part_key = key if has_own_column else f"{key}_{name.lstrip('_')}"
+            part_type = field_type(kind, name)
+            if self._is_split(part_key, part_type):
+                parts[name] = self._layout(part_path, part_key, part_type)
+            else:
+                parts[name] = self._add_attribute(self._take(part_path, part_key, part_type))
+        layout = ValueLayout(path, kind, annotation.is_optional, parts, arguments)
+        for attribute in layout.attribute_names():
+            _check_part(layout, self.attributes[attribute])
+        return layout
+
+    def _take(self, path: str, key: str, annotation: FieldType) -> sa.Column[Any]:
+        if key not in self.table.c:
+            raise self._no_column(path, key, annotation)
+        column = self.table.c[key]
+        if key in self._users:
+            raise TypeError(f"{self._users[key]} and {path} both need {column}: rename one field")
+        if needed := _needed_type(annotation, column.type):
+            raise TypeError(
+                f"{path} would not be loaded with its type from {column}, which is "
+                f"{column.type!r}: give the column the type {needed}"
+            )
+        self._users[key] = path
+        return column
+
+    def _add_attribute(self, column: sa.Column[Any]) -> str:
+        """Map a column under its key, unless the class has a field, method or property there."""
+        name = column.key
+        member = inspect.getattr_static(self.entity_class, name, None)
+        if hasattr(member, "__get__") or name in attrs.fields_dict(self.entity_class):
+            name = f"_stored_{name}"
+        self.attributes[name] = column
+        return name
+
+    def _no_column(self, path: str, key: str, annotation: FieldType) -> TypeError:
+        fix = f"add the column {self.table.name}.{key}"
+        if annotation.error:
+            fix += f", or import the class in its annotation at run time ({annotation.error})"
+        elif isinstance(annotation.kind, type) and len(names := field_names(annotation.kind)) > 1:
+            keys = ", ".join(f"{key}_{name.lstrip('_')}" for name in names)
+            fix += f" with a ValueObjectType, or the columns {keys}"
+        _, field, *nested = path.split(".")
+        if not nested and field != "id":
+            fix += f'; if it need not be stored, declare __transient__ = ("{field}",)'
+        return TypeError(f"{path} would not be stored: {fix}")
+
+
+def _check_part(layout: ValueLayout, column: sa.Column[Any]) -> None:
+    if column.primary_key:
+        raise TypeError(
+            f"{layout.path} is in the primary key, so it needs a single column of IdType, named "
+            f"after the field, got {column}; for a key with several fields, use map_imperatively"
+        )
+    # An INSERT would replace NULL with the default, and so create a value.
+    has_default = column.default is not None or column.server_default is not None
+    if layout.is_optional and (has_default or not column.nullable):
+        raise TypeError(f"{layout.path} can be None: make {column} nullable, without a default")
+
+
+def _holds_objects(column_type: sa.types.TypeEngine[Any]) -> bool:
+    """Return whether a type converts the user's classes. Any type of the user's own may."""
+    package = type(column_type).__module__.partition(".")[0]
+    is_custom = package not in ("sqlalchemy", "pragmatic_ddd_sqlalchemy")
+    # A foreign key has NullType until the table that it refers to is defined.
+    converting = (IdType, ValueObjectType, sa.PickleType, sa.types.NullType)
+    return is_custom or isinstance(column_type, converting)
+
+
+def _needed_type(annotation: FieldType, column_type: sa.types.TypeEngine[Any]) -> str | None:
+    """Name the right column type, if this one would load a plain value instead of the field's."""
+    if isinstance(column_type, sa.ARRAY):
+        column_type = column_type.item_type
+    if _holds_objects(column_type):
+        return None
+    is_json = isinstance(column_type, sa.JSON)
+    loads_enum = isinstance(column_type, EnumValueType) or getattr(column_type, "enum_class", None)
+    for cls in annotation.classes():
+        if issubclass(cls, enum.Enum) and not loads_enum:
+            needed = f"EnumValueType({cls.__name__})"
+        elif id_class(cls):
+            needed = f"IdType({cls.__name__})"
+        elif field_names(cls) or (is_json and issubclass(cls, tuple | set | frozenset)):
+            needed = "ValueObjectType(codec)"
+        else:
+            continue
+        return needed if cls is annotation.kind else "ValueObjectType(codec), and use a tuple"
+    return None
+
+
+def _constructor_arguments(path: str, kind: type[Any]) -> dict[str, str]:
+    """Return the constructor's keyword for each field of a frozen value object."""
+    if not _is_frozen(kind):
+        raise TypeError(f"{path} would lose changes made in place: make {kind.__name__} frozen")
+    if is_pydantic_model(kind):
+        return {name: field.alias or name for name, field in kind.model_fields.items()}
+    arguments = {name: name for name in field_names(kind)}
+    if attrs.has(kind):
+        arguments = {field.name: field.alias for field in attrs.fields(kind)}
+    try:
+        signature_of(kind).bind(**dict.fromkeys(arguments.values()))
+    except TypeError as error:
+        raise TypeError(
+            f"{path} cannot be loaded: the constructor of {kind.__name__} must take exactly its "
+            f"fields ({error}). Make a derived field a property"
+        ) from None
+    return arguments
+
+
+def _is_frozen(kind: type[Any]) -> bool:
+    if is_pydantic_model(kind):
+        return bool(kind.model_config.get("frozen"))
+    # Neither attrs nor dataclasses has a public test. Unlike assigning, this runs no validator.
+    try:
+        delattr(object.__new__(kind), field_names(kind)[0])
+    except AttributeError as error:
+        return isinstance(error, attrs.exceptions.FrozenError | dataclasses.FrozenInstanceError)
+    return False

@@ -1,0 +1,57 @@
+"""The annotated types of the fields of entities and value objects."""
+
+import sys
+import types
+import typing
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import attrs
+
+from pragmatic_ddd.domain.annotations import annotations_of
+
+
+@attrs.frozen
+class FieldType:
+    """An evaluated annotation.
+
+    Attributes:
+        kind: The annotation without ``| None``. It is ``object`` if it cannot be evaluated.
+        is_optional: Whether it allows ``None``.
+        error: Why it cannot be evaluated, which matters only if the field has no column.
+    """
+
+    kind: Any
+    is_optional: bool = False
+    error: str | None = None
+
+    def classes(self) -> list[type]:
+        """Return every class in it, such as ``list`` and ``Line`` for ``list[Line]``."""
+        return list(_classes_in(self.kind))
+
+
+def field_type(cls: type, name: str, known: Iterable[type] = ()) -> FieldType:
+    """Evaluate one annotation, in which the ``known`` classes need not be imported."""
+    owner = next((base for base in cls.__mro__ if name in annotations_of(base)), None)
+    if owner is None:
+        return FieldType(object)
+    holder = types.SimpleNamespace(__annotations__={name: annotations_of(owner)[name]})
+    module_names = getattr(sys.modules.get(owner.__module__), "__dict__", {})
+    known_names = {known_class.__name__: known_class for known_class in known}
+    try:
+        kind = typing.get_type_hints(holder, module_names, known_names)[name]
+    except (NameError, AttributeError, TypeError) as error:
+        return FieldType(object, error=str(error))
+    if typing.get_origin(kind) in (types.UnionType, typing.Union):
+        members = [member for member in typing.get_args(kind) if member is not types.NoneType]
+        if len(members) == 1:
+            return FieldType(members[0], is_optional=True)
+    return FieldType(kind)
+
+
+def _classes_in(annotation: object) -> Iterator[type]:
+    origin = typing.get_origin(annotation) or annotation
+    if isinstance(origin, type):
+        yield origin
+    for argument in typing.get_args(annotation):
+        yield from _classes_in(argument)

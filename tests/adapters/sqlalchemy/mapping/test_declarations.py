@@ -1,0 +1,196 @@
+"""What ``map_aggregate`` accepts, and its error for each thing that it cannot store."""
+
+import re
+
+import attrs
+import pydantic
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd import AggregateRoot, Entity
+from pragmatic_ddd_sqlalchemy import map_aggregate
+from tests.adapters.sqlalchemy.mapping.tours import (
+    Contact,
+    Currency,
+    Money,
+    Offer,
+    Seats,
+    Tour,
+    TourId,
+)
+
+
+@attrs.define
+class Mutable:
+    size: int
+
+
+@attrs.frozen
+class Derived:
+    size: int = attrs.field(init=False)
+
+
+class Point(pydantic.BaseModel, frozen=True):
+    x: int = pydantic.Field(alias="east")
+    y: int
+
+
+class Sku(str):
+    __slots__ = ()
+
+
+class Line(Entity):
+    pass
+
+
+def root_with(**fields):
+    return type("Order", (AggregateRoot,), {"__annotations__": fields}, name="mapping.order")
+
+
+def table(name, metadata, **types):
+    columns = [
+        sa.Column(key, column_type, primary_key=key == "id", nullable=False)
+        for key, column_type in {"id": sa.Integer, **types}.items()
+    ]
+    return sa.Table(name, metadata, *columns)
+
+
+def orders_with(**types):
+    return table("orders", sa.MetaData(), version=sa.Integer, **types)
+
+
+def round_trip(order, orders):
+    engine = sa.create_engine("sqlite://")
+    orders.metadata.create_all(engine)
+    with orm.Session(engine) as session:
+        session.add(order)
+        session.commit()
+        session.expunge_all()
+        loaded = session.scalar(sa.select(type(order)))
+    engine.dispose()
+    return loaded
+
+
+@pytest.mark.parametrize(
+    ("fields", "columns", "message"),
+    [
+        ({"_note": str}, {}, "Order._note would not be stored: add the column orders.note"),
+        ({"a": Seats, "a_count": int}, {"a_count": sa.Integer}, "both need orders.a_count"),
+        ({"total": Money}, {}, "or the columns total_amount, total_currency"),
+        ({"offer": Offer}, {"offer_price_amount": sa.Numeric}, "orders.offer_price_currency"),
+        ({"total": "Unknown"}, {}, "name 'Unknown' is not defined"),
+        ({"total": Money}, {"total": sa.JSON}, "ValueObjectType(codec)"),
+        ({"fees": list[Money]}, {"fees": sa.JSON}, "and use a tuple"),
+        ({"tags": set[str]}, {"tags": sa.JSON}, "ValueObjectType(codec)"),
+        ({"unit": Currency | None}, {"unit": sa.Text}, "EnumValueType(Currency)"),
+        ({"sku": Sku}, {"sku": sa.Text}, "IdType(Sku)"),
+        ({"id": TourId}, {"id": sa.Uuid}, "IdType(TourId)"),
+        ({"box": Mutable}, {"box_size": sa.Integer}, "make Mutable frozen"),
+        ({"box": Derived}, {"box_size": sa.Integer}, "must take exactly its fields"),
+        ({"seats": Seats | None}, {"seats": sa.Integer}, "make orders.seats nullable"),
+        ({"tour": Tour}, {}, "store only its id"),
+        ({"lines": list[Line]}, {}, "pass children={Line: table}"),
+        ({"lines": dict[str, Line]}, {}, "must be annotated as list[Line]"),
+        ({"line": Line | None}, {}, "must be annotated as list[Line]"),
+    ],
+)
+def test_a_field_that_cannot_be_stored_is_named(fields, columns, message):
+    with pytest.raises(TypeError, match=re.escape(message)):
+        map_aggregate(root_with(**fields), orders_with(**columns))
+
+
+@pytest.mark.parametrize(
+    ("fields", "columns", "message"),
+    [
+        ({}, {}, "children has Line, but no field"),
+        ({"lines": list[Line], "gifts": list[Line]}, {}, "both hold Line"),
+        ({"lines": list[Line]}, {"order_id": sa.Integer}, "one foreign key from lines to orders"),
+        ({"lines": list[Line]}, {"id": sa.Uuid}, "would be loaded in another order"),
+    ],
+)
+def test_a_mistake_with_children_maps_nothing(fields, columns, message):
+    root = root_with(**fields)
+    orders = orders_with()
+    lines = table("lines", orders.metadata, **{"order_id": sa.ForeignKey(orders.c.id), **columns})
+    with pytest.raises(TypeError, match=message):
+        map_aggregate(root, orders, children={Line: lines})
+
+    assert [sa.inspect(cls, raiseerr=False) for cls in (root, Line)] == [None, None]
+
+
+def test_invalid_arguments_are_named():
+    root = root_with()
+    orders = orders_with()
+    with pytest.raises(TypeError, match="expected a subclass of AggregateRoot"):
+        map_aggregate(Line, orders)
+    with pytest.raises(TypeError, match="the table of Order"):
+        map_aggregate(root, "orders")
+    with pytest.raises(TypeError, match="children"):
+        map_aggregate(root, orders, children=[Line])
+    with pytest.raises(TypeError, match="its own table"):
+        map_aggregate(root, orders, children={Line: orders})
+    with pytest.raises(TypeError, match="needs a version"):
+        map_aggregate(root, table("orders", sa.MetaData()))
+    map_aggregate(root, orders)
+    with pytest.raises(TypeError, match="Order is already mapped"):
+        map_aggregate(root, orders)
+
+
+def test_other_kinds_of_fields_are_stored():
+    root = root_with(at=Point, unit=Currency, contact=Contact, note="OnlyForTypeCheckers")
+    orders = orders_with(
+        at_x=sa.Integer,
+        at_y=sa.Integer,
+        unit=sa.Enum(Currency),
+        contact=sa.PickleType,
+        note=sa.Text,
+    )
+    map_aggregate(root, orders)
+    values = {"at": Point(east=1, y=2), "unit": Currency.NOK, "contact": Contact(), "note": "a"}
+
+    loaded = round_trip(root(id=1, **values), orders)
+
+    assert {name: getattr(loaded, name) for name in values} == values
+
+
+def test_a_position_field_of_the_child_decides_the_order():
+    class Step(Entity):
+        position: int
+
+    root = root_with(steps="list[Step]")
+    orders = orders_with()
+    steps = table("steps", orders.metadata, owner=sa.ForeignKey(orders.c.id), position=sa.Integer)
+    map_aggregate(root, orders, children={Step: steps})
+
+    order = root(id=1, steps=[Step(id=1, position=20), Step(id=2, position=10)])
+
+    assert [step.position for step in round_trip(order, orders).steps] == [10, 20]
+
+
+def test_a_transient_field_has_its_default_after_a_load():
+    class Order(AggregateRoot, name="mapping.order"):
+        __transient__ = ("quotes", "tour")
+        quotes: list[int] = attrs.field(factory=list)
+        tour: Tour | None = None
+
+    orders = orders_with()
+    map_aggregate(Order, orders)
+    loaded = round_trip(Order(id=1, quotes=[5]), orders)
+
+    assert (loaded.quotes, loaded.tour) == ([], None)
+
+
+def test_an_attribute_that_only_a_method_assigns_needs_a_column():
+    class Order(AggregateRoot, name="mapping.order"):
+        _reason = "none"
+
+        def cancel(self):
+            self._reason = "late"
+
+    with pytest.raises(TypeError, match=r"Order\._reason would not be stored.*__transient__"):
+        map_aggregate(Order, orders_with())
+    orders = orders_with(reason=sa.Text)
+    map_aggregate(Order, orders)
+
+    assert round_trip(Order(id=1), orders)._reason == "none"
