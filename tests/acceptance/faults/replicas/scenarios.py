@@ -23,6 +23,9 @@ Scenario = Callable[[Case, Path, ExitStack], dict[str, Any]]
 
 # The library terminates a session whose commit has waited for 15 s. Its retries need time too.
 _CUT_OFF_SECONDS = 45
+# Within outbox.grace (30 s). After that, the relay could take a row over before the eager publisher
+# writes a wrong result to it, which would hide the bug.
+_LOCAL_CUT_OFF_SECONDS = 20
 
 
 def kill_master(case: Case, folder: Path, stack: ExitStack) -> dict[str, Any]:
@@ -86,7 +89,7 @@ def _promote_without_broker(
     run.prepare()
     run.start()
     run.cut_off_after_a_commit()
-    time.sleep(_CUT_OFF_SECONDS)
+    time.sleep(_LOCAL_CUT_OFF_SECONDS)
     database.fail_over()
     run.wait_for_recovery()
     return run.finish()
