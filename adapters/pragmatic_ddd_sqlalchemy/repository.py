@@ -99,6 +99,8 @@ class Repository(Generic[AggregateT]):
         self._write(aggregate)
 
     def find_by_id(self, aggregate_id: object) -> AggregateT | None:
+        if isinstance(self.session, OutboxSession):  # a hit in the identity map begins nothing
+            self.session.outbox_work.mutations.hold_again()
         key = identity_of(self._mapper, aggregate_id, self.session)
         with _errors_translated():
             return None if key is None else self.session.get(self.aggregate_type, key)

@@ -52,6 +52,7 @@ class MutationTracker:
     is_active: bool = False
     is_behind: bool = False
     is_flushing: bool = False
+    _is_released: bool = False
     _repositories: list[Mapper[Any]] = attrs.field(factory=list)
     # The values keep the objects alive during a transaction, because the identity map is weak.
     _objects: dict[State, object] = attrs.field(factory=dict)
@@ -150,9 +151,16 @@ class MutationTracker:
             if mutable and state.persistent and (names := mutable.differing_columns(state)):
                 Session.expire(session, instance, names)  # the override would drop older events
 
+    def hold_again(self) -> None:
+        """Keep the objects of earlier transactions alive, because a query may return them again."""
+        if self._is_released:
+            self._is_released = False
+            self._objects = {state: state.obj() for state in self._objects}
+
     def end_transaction(self) -> None:
         """Release the objects. Those that the program still refers to stay tracked."""
         self._objects = {state: None for state in self._objects if state.obj() is not None}
+        self._is_released = True
         self._with_events.clear()
         self._with_new_events.clear()
         self.is_behind = False

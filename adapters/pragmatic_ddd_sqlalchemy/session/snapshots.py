@@ -19,6 +19,7 @@ from sqlalchemy.orm import (
     CompositeProperty,
     Mapper,
     attributes,
+    class_mapper,
 )
 
 from pragmatic_ddd.domain import AggregateRoot
@@ -40,7 +41,7 @@ from pragmatic_ddd_sqlalchemy.session.savepoints import State
 from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
 _SNAPSHOTS = "pragmatic_ddd.snapshots"  # keys in InstanceState.info
-_FLUSHED_COMPOSITES = "pragmatic_ddd.flushed_composites"
+_KEPT_COMPOSITES = "pragmatic_ddd.kept_composites"
 
 _IMMUTABLE_COLUMN_TYPES = (EnumValueType, ExactDecimalType, UtcInstantType, sa.Interval)
 
@@ -101,14 +102,15 @@ class MutableAttributes:
         """Keep the snapshots of a class's instances up to date."""
         listeners: dict[str, Callable[..., None]] = {
             "load": self._remember,
-            "refresh": self._remember,
+            "refresh": self._after_refresh,
             "refresh_flush": self._remember,
             "after_insert": self._after_insert,
             "after_update": self._after_update,
         }
         if self.composites:
-            listeners["before_insert"] = self._keep_composites
-            listeners["before_update"] = self._keep_composites
+            listeners["before_insert"] = self._before_write
+            listeners["before_update"] = self._before_write
+            sa.event.listen(mapper, "refresh", self._before_refresh, raw=True, insert=True)
         for event_name, listener in listeners.items():
             sa.event.listen(mapper, event_name, listener, raw=True)
         for composite in self.composites:
@@ -156,6 +158,18 @@ class MutableAttributes:
             if not names or composite in names or any(name in names for name in columns):
                 _remember_composite(composite, state, values.get(composite))
 
+    def _before_refresh(self, state: State, _: object, names: Collection[str] | None) -> None:
+        if names is not None and not names:  # an eager query has met the object again
+            self._keep_composites(state)
+
+    def _after_refresh(self, state: State, _: object, names: Collection[str] | None) -> None:
+        self._remember(state, names=names)
+        if names is not None and not names:
+            self._restore_composites(state)
+
+    def _before_write(self, _mapper: object, _connection: object, state: State) -> None:
+        self._keep_composites(state)
+
     def _after_insert(self, _mapper: object, _connection: object, state: State) -> None:
         self._remember(state)
         self._restore_composites(state)
@@ -166,10 +180,10 @@ class MutableAttributes:
             self._remember(state, names=written)
         self._restore_composites(state)
 
-    def _keep_composites(self, _mapper: object, _connection: object, state: State) -> None:
-        """A flush discards composites, but a method may still hold one and change it later."""
+    def _keep_composites(self, state: State) -> None:
+        """SQLAlchemy is about to discard composites, which a method may be changing."""
         snapshots = state.info.get(_SNAPSHOTS, {})
-        state.info[_FLUSHED_COMPOSITES] = [
+        state.info[_KEPT_COMPOSITES] = [
             (composite, state.dict[composite], snapshots[composite])
             for composite in self.composites
             if composite in state.dict and composite in snapshots
@@ -177,7 +191,7 @@ class MutableAttributes:
 
     def _restore_composites(self, state: State) -> None:
         values = state.dict
-        for composite, value, snapshot in state.info.pop(_FLUSHED_COMPOSITES, ()):
+        for composite, value, snapshot in state.info.pop(_KEPT_COMPOSITES, ()):
             stored = [values[name] for name in self.composites[composite] if name in values]
             if snapshot and list(map(fingerprint, stored)) == snapshot:
                 values[composite] = value
@@ -235,10 +249,8 @@ def take_snapshots() -> _AggregateMappers:
 @functools.lru_cache(maxsize=4000)
 def mutable_attributes(cls: type) -> MutableAttributes | None:
     """Return the mutable attributes of a root or child class, or ``None`` for any other class."""
-    mapper: Mapper[Any] | None = sa.inspect(cls, raiseerr=False)
-    if mapper is None or mapper not in take_snapshots().inspected:
-        return None
-    return _find_mutable_attributes(mapper)
+    mapper: Mapper[Any] = class_mapper(cls)  # configures it, which unpickling an object does not
+    return _find_mutable_attributes(mapper) if mapper in take_snapshots().inspected else None
 
 
 def copy_snapshots(source: State, target: State) -> None:

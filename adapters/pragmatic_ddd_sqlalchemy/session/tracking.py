@@ -128,6 +128,8 @@ class SessionWork:
                 self.untracked.follow()
             self.stack = FrameStack()
             self.stack.push(transaction)
+            if self.mutations.is_active:
+                self.mutations.hold_again()
             for aggregate in self.waiting.values():
                 self.stack.pin(aggregate, mark=0)
                 self.mutations.note_event(aggregate)
@@ -387,6 +389,12 @@ class OutboxSession(Session):
         if self.outbox_work.mutations.is_active:
             self.outbox_work.mutations.flag_all(self)
         return super().begin(nested=True)
+
+    def rollback(self) -> None:
+        """Roll back, including the changes made in place since the last transaction."""
+        if self.outbox_work.mutations.is_active and self.autobegin and not self.in_transaction():
+            self.outbox_work.mutations.flag_all(self)  # a change begins the transaction
+        super().rollback()
 
     def close(self) -> None:
         """Close the session, and warn of events and jobs that were not committed or rolled back."""

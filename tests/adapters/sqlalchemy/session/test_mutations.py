@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.ext.mutable import MutableDict
+from sqlalchemy.ext.mutable import MutableComposite, MutableDict
 
 from pragmatic_ddd import Entity
 from pragmatic_ddd_app import (
@@ -419,3 +419,75 @@ def test_an_imperative_child_and_a_hook_change_values_on_an_async_engine(app):
     asyncio.run(write_words())
     query = "SELECT version, word_counts, words FROM books, pages"
     assert rows(app.engine, query) == [(3, "[0, 1, 2]", '["a", "b"]')]
+
+
+@pytest.mark.parametrize(
+    "find",
+    [lambda crates: crates.find_by_id("c"), lambda crates: crates.session.scalar(sa.select(Crate))],
+)
+def test_an_aggregate_from_an_earlier_transaction_needs_no_reference(app, session, find):
+    session.expire_on_commit = False
+    crates = Repository(Crate, session)
+    earlier = find(crates)
+    session.commit()
+    find(crates).tags.append("a")
+    del earlier
+    session.commit()
+    assert stored(app).tags == ["a"]
+
+
+def test_a_rollback_discards_a_change_made_between_transactions(app, session):
+    session.expire_on_commit = False
+    crate = Repository(Crate, session).find_by_id("c")
+    session.commit()
+    crate.tags.append("a")
+    session.rollback()
+    session.commit()
+    assert stored(app).tags == crate.tags == []
+
+
+def test_a_query_that_rebuilds_a_composite_keeps_its_change(app, session):
+    query = sa.select(Crate).options(orm.undefer("*"), orm.joinedload(Crate.bottles))
+    crate = session.scalars(query).unique().one()
+    crate.size.width += 1
+    session.scalars(query).unique().one()
+    crate.announce()
+    session.commit()
+    assert stored(app).size == Size(2, 1)
+
+
+@pytest.mark.parametrize("lazy", ["raise", "dynamic", "write_only"])
+def test_subclasses_and_collections_that_are_never_loaded(app, session, lazy):
+    @dataclasses.dataclass
+    class Weight(MutableComposite):
+        grams: int
+
+    class Model(orm.DeclarativeBase):
+        id = orm.mapped_column(sa.Integer, primary_key=True)
+
+    class Item(Model):
+        __tablename__ = f"{lazy}_items"
+        __mapper_args__ = {"polymorphic_on": "kind"}  # noqa: RUF012
+        kind = orm.mapped_column(sa.Text)
+        shelf_id = orm.mapped_column(sa.ForeignKey(f"{lazy}_shelves.id"))
+        weight = orm.composite(Weight, orm.mapped_column("grams", sa.Integer))
+
+    class Shelf(Model, Versioned, AggregateRoot, name="mutations.shelf"):
+        __tablename__ = f"{lazy}_shelves"
+        items = orm.relationship(Item, lazy=lazy, cascade="all")
+
+    shelf = Shelf(id=1)
+    shelf.collect_event(Changed(aggregate_id=1))
+    session.add(shelf)
+
+    class Jar(Item):
+        __mapper_args__ = {"polymorphic_identity": "jar"}  # noqa: RUF012
+        marks = orm.mapped_column(sa.JSON, server_default="[]")
+
+    Model.metadata.create_all(app.engine)
+    session.add(jar := Jar(shelf_id=1, weight=Weight(1)))
+    session.flush()
+    jar.marks.append(1)
+    jar.weight.grams += 1
+    session.commit()
+    assert (jar.marks, jar.weight) == ([1], Weight(2))
