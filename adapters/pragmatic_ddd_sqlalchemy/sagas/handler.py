@@ -181,7 +181,7 @@ class _Instance:
         identity = typed_saga_id(saga_class, self.identity)
         # A TypeDecorator without a conversion accepts text, which the driver may reject.
         key = key_value(class_mapper(saga_class).primary_key[0], identity, self.connection)
-        saga = self.session.get(saga_class, key, with_for_update=for_update)
+        saga = self.session.get(saga_class, (key,), with_for_update=for_update)
         if saga is not None and saga_key(saga) != self.row["saga_key"]:
             raise SagaCorrelationError(
                 f"{self} has loaded the row with the id {saga.id!r}: normalize the key in the key "

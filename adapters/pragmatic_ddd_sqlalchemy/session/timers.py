@@ -8,7 +8,9 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.domain import AggregateRoot, Saga
 from pragmatic_ddd.domain.entity import id_of, is_identified_by, message_key
+from pragmatic_ddd.domain.saga import saga_key
 from pragmatic_ddd.domain.scheduling import Cancellation, Completion, ScheduledEvent
+from pragmatic_ddd.domain.typed_ids import id_spellings
 from pragmatic_ddd.errors import ForeignEventError
 from pragmatic_ddd.ports.timers import SagaStatus, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.connections.snapshot_isolation import without_snapshot_conflicts
@@ -16,10 +18,18 @@ from pragmatic_ddd_sqlalchemy.session.savepoints import Pin, State
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 
-def removal_of(aggregate: AggregateRoot) -> TimerChange:
-    """Return the change that cancels all timers of an aggregate."""
-    owner = aggregate.aggregate_name, message_key(aggregate, str(id_of(aggregate)))
-    kind = TimerKind.TIMEOUT if isinstance(aggregate, Saga) else TimerKind.EVENT
+def removals_of(aggregate: AggregateRoot) -> list[TimerChange]:
+    """Return the changes that cancel all timers of an aggregate, under each spelling of its id."""
+    removals = [_removal(aggregate, text) for text in id_spellings(id_of(aggregate))]
+    return list({removal.owner: removal for removal in removals}.values())
+
+
+def _removal(aggregate: AggregateRoot, aggregate_id: str) -> TimerChange:
+    kind = TimerKind.EVENT
+    if isinstance(aggregate, Saga):
+        kind = TimerKind.TIMEOUT
+        aggregate_id = saga_key(aggregate)
+    owner = aggregate.aggregate_name, message_key(aggregate, aggregate_id)
     return TimerChange(owner=owner, kind=kind)
 
 
@@ -38,15 +48,20 @@ def timer_changes(
     """Yield the changes to timers among an aggregate's built events."""
     for request in built:
         if isinstance(request, Completion):
-            yield removal_of(aggregate)
+            yield from removals_of(aggregate)
         elif isinstance(request, Cancellation):
-            yield attrs.evolve(removal_of(aggregate), name=request.name)
+            for removal in removals_of(aggregate):
+                yield attrs.evolve(removal, name=request.name)
         elif isinstance(request, ScheduledEvent):
-            event, base = request.event, removal_of(aggregate)
+            event = request.event
+            base = _removal(aggregate, event.aggregate_id)
             if not is_identified_by(aggregate, event.aggregate_id):
                 raise ForeignEventError(
                     base.owner[0], id_of(aggregate), event.event_type, event.aggregate_id
                 )
+            for removal in removals_of(aggregate):
+                if removal.owner != base.owner:  # the timer that it replaces may be stored there
+                    yield attrs.evolve(removal, name=request.name)
             change = encoding.encode_scheduled(attrs.evolve(request, event=event), base.owner)
             yield attrs.evolve(change, kind=base.kind)
 
@@ -55,7 +70,7 @@ def start_saga(timers: TimerRows, connection: sa.Connection, saga: Saga) -> None
     """Record an instance that the application has added, and deliver its early events."""
     now, table = timers.database_time(connection), timers.tables.timers
     with without_snapshot_conflicts(connection):
-        row = timers.sagas.lock(connection, timers.outbox, type(saga), str(saga.id), now)
+        row = timers.sagas.lock(connection, timers.outbox, type(saga), saga_key(saga), now)
         status = SagaStatus.RUNNING.value
         timers.sagas.update(
             connection, row["owner_key"], status=status, status_at=now, updated_at=now

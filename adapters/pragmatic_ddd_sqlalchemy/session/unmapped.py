@@ -20,6 +20,7 @@ from pragmatic_ddd.domain.aggregate import (
 from pragmatic_ddd.domain.checkpoint import Checkpoint
 from pragmatic_ddd.domain.entity import id_of, is_identified_by
 from pragmatic_ddd.domain.scheduling import TimerRequest
+from pragmatic_ddd.domain.typed_ids import id_spellings, id_text
 from pragmatic_ddd.errors import ConcurrencyError, ForeignEventError, UnitOfWorkError
 from pragmatic_ddd.ports import IRepository
 
@@ -130,9 +131,10 @@ class UnmappedAggregates:
 
     def find(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT | None:
         """Return the instance with this id that was added last, unless it was removed."""
+        wanted = id_text(aggregate_id)
         for entry in reversed(self._entries.values()):
             aggregate = entry.aggregate
-            if isinstance(aggregate, aggregate_type) and str(id_of(aggregate)) == str(aggregate_id):
+            if isinstance(aggregate, aggregate_type) and wanted in id_spellings(id_of(aggregate)):
                 return None if entry.is_removed else aggregate
         return None
 
@@ -186,7 +188,7 @@ class UnmappedAggregates:
         instances: dict[tuple[str, str], list[UnmappedAggregate]] = {}
         for entry in self:
             entry.build(has_connected=has_connected)
-            key = entry.aggregate.aggregate_name, str(id_of(entry.aggregate))
+            key = entry.aggregate.aggregate_name, id_text(id_of(entry.aggregate))
             instances.setdefault(key, []).append(entry)
         for entries in instances.values():
             if any(entry.is_removed for entry in entries):

@@ -1,0 +1,335 @@
+"""Typed ids, dataclasses and mutable defaults, from the constructor to a handler."""
+
+import dataclasses
+import datetime as dt
+import uuid
+
+import attrs
+import pydantic
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd.domain import Entity, Saga, handles, starts_with
+from pragmatic_ddd.domain.entity import lookup_key
+from pragmatic_ddd.errors import AggregateNotFoundError
+from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Versioned
+from pragmatic_ddd_pytest import OutboxTester
+from pragmatic_ddd_sqlalchemy import IdType, Repository
+from tests.databases import own_database
+
+HOUR = dt.timedelta(hours=1)
+UUID = uuid.UUID(int=17)
+
+
+class TextId(str):
+    __slots__ = ()
+
+
+class NumberId(int):
+    pass
+
+
+@dataclasses.dataclass(frozen=True)
+class OrderId:
+    value: str
+
+
+@attrs.frozen
+class UuidId:
+    value: uuid.UUID
+
+
+@attrs.frozen
+class PrefixedId:
+    number: int
+
+    def __str__(self):
+        return f"ORD-{self.number:04}"
+
+
+class ModelId(pydantic.BaseModel, frozen=True):
+    value: int
+
+
+class OwnType(sa.TypeDecorator):
+    impl = sa.String(40)
+    cache_ok = True
+
+    def process_bind_param(self, value, dialect):
+        return value.value
+
+    def process_result_value(self, value, dialect):
+        return OrderId(value)
+
+
+class Due(DomainEvent, name="shop.due"):
+    pass
+
+
+@pytest.fixture
+def base():
+    class Base(orm.DeclarativeBase):
+        pass
+
+    yield Base
+    Base.registry.dispose()
+
+
+@pytest.fixture
+def new_app(request, tmp_path, base):
+    def create(*events):
+        app = Application(engine, metadata=base.metadata, events=[Due, *events], durable=True)
+        base.metadata.create_all(engine)
+        return app
+
+    with own_database(getattr(request, "param", "sqlite"), tmp_path) as url:
+        engine = sa.create_engine(url)
+        yield create
+        engine.dispose()
+
+
+def map_root(base, cls, id_type, *columns, **options):
+    table = sa.Table(
+        f"{cls.__name__.lower()}s",
+        base.metadata,
+        sa.Column("id", id_type, primary_key=True),
+        sa.Column("version", sa.Integer, nullable=False),
+        *columns,
+    )
+    base.registry.map_imperatively(cls, table, version_id_col=table.c.version, **options)
+
+
+@pytest.mark.parametrize(
+    "new_app",
+    [
+        "sqlite",
+        *(
+            pytest.param(name, marks=[pytest.mark.service(name), pytest.mark.slow])
+            for name in ("postgresql", "mariadb")
+        ),
+    ],
+    indirect=True,
+)
+@pytest.mark.parametrize(
+    ("order_id", "text", "column_type"),
+    [
+        (TextId("17"), "17", sa.String(40)),
+        (TextId("17"), "17", IdType(TextId)),
+        (NumberId(17), "17", IdType(NumberId)),
+        (OrderId("17"), "17", IdType(OrderId)),
+        (OrderId("17"), "17", OwnType()),
+        (UuidId(UUID), str(UUID), IdType(UuidId)),
+        (PrefixedId(17), "ORD-0017", IdType(PrefixedId)),
+        (ModelId(value=17), "17", IdType(ModelId)),
+    ],
+)
+def test_a_typed_id_works_in_events_timers_and_sagas(
+    base, new_app, caplog, *, order_id, text, column_type
+):
+    kind = type(order_id)
+    timeouts = []
+
+    class Placed(DomainEvent, name="shop.placed"):
+        order: kind
+
+    class Late(DomainEvent, name="shop.late"):
+        pass
+
+    class Order(base, Versioned, AggregateRoot, name="shop.order"):
+        __tablename__ = "orders"
+        id: orm.Mapped[kind] = orm.mapped_column(column_type, primary_key=True)
+
+    @dataclasses.dataclass
+    class Shipping(Saga, name="shop.shipping"):
+        id: kind
+        steps: list[str] = dataclasses.field(default_factory=list)
+
+        @starts_with(lambda event: event.order)
+        def start(self, event: Placed):
+            self.steps.append("placed")
+            self.schedule_event(Late(aggregate_id=self.id), name="late", after=2 * HOUR)
+
+        @handles(lambda event: event.aggregate_id)
+        def remind(self, event: Due):
+            self.steps.append("due")
+
+        @handles(lambda event: event.aggregate_id)
+        def give_up(self, event: Late):
+            timeouts.append((self.id, self.steps))
+            self.complete()
+
+    map_root(base, Shipping, column_type, sa.Column("steps", sa.JSON))
+    app = new_app(Placed, Late)
+    app.saga(Shipping)
+    with OutboxTester(app) as tester:
+        with app.unit_of_work() as work:
+            order = Order(id=order_id)
+            for name in ("kept", "cancelled"):
+                order.schedule_event(Due(aggregate_id=order.id), name=name, after=HOUR)
+            work.add(order)
+            work.commit()
+        with app.unit_of_work() as work:
+            order = work.get(Order, text)
+            assert work.get(Order, order_id) is order
+            assert Repository(Order, work.session).exists_by_id(text)
+            with pytest.raises(AggregateNotFoundError):
+                work.get(Order, "9" * 30)
+            order.collect_event(Placed(aggregate_id=order.id, order=order.id))
+            order.cancel_scheduled_event("cancelled")
+            work.commit()
+        placed, _ = tester.advance(3 * HOUR)
+        with app.session() as session:
+            assert set(session.scalars(sa.select(app.store.table.c.aggregate_id))) == {text}
+
+    assert type(placed.order) is kind
+    assert timeouts == [(order_id, ["placed", "due"])]
+    assert lookup_key(order_id) == lookup_key(text)
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("change", ["none", "cancel", "replace", "delete"])
+def test_the_str_of_a_value_object_remains_a_key(base, new_app, change, caplog):
+    @attrs.frozen
+    class Key:
+        value: str
+
+    class Order(AggregateRoot, name="shop.order"):
+        id: Key
+
+    map_root(base, Order, IdType(Key))
+    app = new_app()
+    with OutboxTester(app) as tester, app.session() as session:
+        order = Order(id=Key("17"))
+        order.schedule_event(Due(aggregate_id=str(order.id)), name="due", after=HOUR)
+        session.add(order)
+        session.commit()
+        assert Repository(Order, session).find_by_id(str(order.id)) is order
+        if change == "cancel":
+            order.cancel_scheduled_event("due")
+        elif change == "replace":
+            order.schedule_event(Due(aggregate_id=order.id), name="due", after=HOUR)
+        elif change == "delete":
+            session.delete(order)
+        session.commit()
+        tester.advance(HOUR)
+        keys = list(session.scalars(sa.select(app.store.table.c.aggregate_id)))
+
+    assert keys == {"none": ["Key(value='17')"], "replace": ["17"]}.get(change, [])
+    assert ("different keys" in caplog.text) == (change == "replace")
+
+
+def test_a_composite_can_be_the_id(base, new_app):
+    @dataclasses.dataclass(frozen=True)
+    class SeatId:
+        row: str
+        number: int
+
+        def __str__(self):
+            return f"{self.row}{self.number}"
+
+    class Order(base, Versioned, AggregateRoot, name="shop.order"):
+        __tablename__ = "orders"
+        id: orm.Mapped[OrderId] = orm.composite(orm.mapped_column("code", primary_key=True))
+
+    class Seat(base, Versioned, AggregateRoot, name="shop.seat"):
+        __tablename__ = "seats"
+        number: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        row: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+        id: orm.Mapped[SeatId] = orm.composite("row", "number")
+
+    app = new_app()
+    with app.unit_of_work() as work:
+        for aggregate in (Order(id=OrderId("17")), Seat(id=SeatId("A", 7))):
+            aggregate.collect_event(Due(aggregate_id=aggregate.id))
+            work.add(aggregate)
+        work.commit()
+
+    with app.unit_of_work() as work:
+        assert work.get(Order, "17") is work.get(Order, OrderId("17"))
+        assert work.get(Seat, SeatId("A", 7)).number == 7
+
+
+def test_a_custom_constructor_and_dataclass_children_are_stored(base, new_app):
+    @dataclasses.dataclass
+    class Line(Entity):
+        id: PrefixedId
+        quantity: int = dataclasses.field(default=1)
+
+    class Order(AggregateRoot, name="shop.order"):
+        lines: list[Line] = []  # noqa: RUF012
+        created_by: str = "ann"
+
+        def __init__(self, code):
+            self.id = OrderId(code)
+            self.lines += [Line(PrefixedId(1)), Line(PrefixedId(2), 5)]
+            self.collect_event(Due(aggregate_id=self.id))
+
+    lines = sa.Table(
+        "lines",
+        base.metadata,
+        sa.Column("id", IdType(PrefixedId), primary_key=True),
+        sa.Column("order_id", sa.ForeignKey("orders.id")),
+        sa.Column("quantity", sa.Integer),
+    )
+    base.registry.map_imperatively(Line, lines)
+    children = {"lines": orm.relationship(Line, cascade="all, delete-orphan", order_by=lines.c.id)}
+    map_root(base, Order, IdType(OrderId), sa.Column("created_by", sa.Text), properties=children)
+    app = new_app()
+    with app.unit_of_work() as work:
+        work.add(Order("17"))
+        work.commit()
+    with app.unit_of_work() as work:
+        for line in work.get(Order, "17").lines:
+            line.quantity += 1
+        work.commit()
+
+    with app.session() as session:
+        order = session.scalars(sa.select(Order).where(Order.id.startswith("1"))).one()
+        assert [line.quantity for line in order.lines] == [2, 6]
+        assert (order.version, order.created_by) == (2, "ann")
+
+
+def test_declarative_entities_do_not_share_defaults(base, new_app):
+    class Cart(base, Versioned, AggregateRoot, name="shop.cart"):
+        __tablename__ = "carts"
+        __allow_unmapped__ = True
+        id: orm.Mapped[NumberId] = orm.mapped_column(IdType(NumberId), primary_key=True)
+        coupons: orm.Mapped[list] = orm.mapped_column(sa.JSON, default=[])
+        hints: list[str] = []  # noqa: RUF012
+
+    with new_app().session() as session:
+        for _ in range(2):
+            cart = Cart()
+            session.add(cart)
+            session.flush()
+            assert (type(cart.id), cart.coupons, cart.hints) == (NumberId, [], [])
+            cart.coupons.append("half")
+            cart.hints.append("gift")
+        assert all(hasattr(cart, name) for name in dir(cart))
+
+
+def test_a_post_init_that_sqlalchemy_skips_is_reported(base, caplog):
+    @dataclasses.dataclass
+    class Skipped(base, Entity):
+        __tablename__ = "skipped"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)  # noqa: RUF009
+
+        def __post_init__(self): ...
+
+    class Called(orm.MappedAsDataclass, base, Entity):
+        __tablename__ = "called"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+        def __post_init__(self):
+            self.id += 1
+
+    assert Called(1).id == 2
+    (message,) = caplog.messages
+    assert "Skipped.__post_init__" in message
+
+
+@pytest.mark.parametrize("kind", [str, Entity, dataclasses.make_dataclass("Mutable", [("a", str)])])
+def test_id_type_rejects_other_classes(kind):
+    with pytest.raises(TypeError, match="frozen value object with one field"):
+        IdType(kind)
