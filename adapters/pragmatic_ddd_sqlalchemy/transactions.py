@@ -1,11 +1,10 @@
 """Transactions on an engine: per-thread ones for the application, short ones for the store."""
 
-import contextlib
 import logging
 import random
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import TypeVar
 
 import attrs
@@ -118,7 +117,7 @@ class SqlAlchemyTransactionOperations:
         current = self._current()
         return self._begin(work) if current is None else self._join(current, work)
 
-    @contextlib.contextmanager
+    @contextmanager
     def _joining(self, other: object) -> Iterator[None]:
         """Use the open transaction of other operations in a block, if it is on the same engine."""
         connection = getattr(other, "connection", None)
@@ -132,9 +131,10 @@ class SqlAlchemyTransactionOperations:
 
     def _has_same_tables(self, connection: sa.Connection) -> bool:
         """The copies that ``Engine.execution_options`` makes share the pool."""
-        own_schemas = self.engine.get_execution_options().get("schema_translate_map")
+        engine = effective_engine(self.engine)
+        own_schemas = engine.get_execution_options().get("schema_translate_map")
         schemas = connection.get_execution_options().get("schema_translate_map")
-        return connection.engine.pool is self.engine.pool and schemas == own_schemas
+        return connection.engine.pool is engine.pool and schemas == own_schemas
 
     def _join(self, current: _OpenTransaction, work: Callable[[], T]) -> T:
         try:

@@ -69,7 +69,8 @@ class UntrackedAggregates:
 
 def _is_forgotten(aggregate: AggregateRoot) -> bool:
     pending = pending_state(aggregate)
-    if not (pending.is_untracked and pending.events):
+    # With a broken rule, it was left out on purpose.
+    if not (pending.is_untracked and pending.events) or pending.broken_rules:
         return False
     return getattr(vars(aggregate).get(ORM_STATE), "session", None) is None
 

@@ -270,6 +270,7 @@ def test_only_the_aggregate_that_no_unit_of_work_sees_is_named(app, caplog):
             inner.commit()
         save(work, late)
         Tab(id=2).note(1).clear_work_unit_state()
+        Tab(id=4).note(1).add_broken_rule(TOO_HIGH)
         Tabs(work.session).save(Tab(id=3).note(1))
         work.commit()
 
@@ -358,6 +359,17 @@ def test_async_units_of_work_commands_and_a_retried_handler(app, caplog):
     assert message.startswith("the events of tab '7' (tab.noted) are not")
 
 
+def commit_without_session(app, transactions, tab):
+    with OutboxUnitOfWork(
+        transactions=transactions,
+        store=app.store,
+        encoding=app.outbox.encoding,
+        repositories={Tab: Tabs(transactions.connection)},
+    ) as work:
+        work.add(tab)
+        work.commit()
+
+
 @pytest.mark.parametrize("is_same_engine", [True, False])
 def test_outbox_unit_of_work_joins_the_repository_or_warns(app, tmp_path, caplog, is_same_engine):
     other = new_app(sa.create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=sa.NullPool))
@@ -365,14 +377,7 @@ def test_outbox_unit_of_work_joins_the_repository_or_warns(app, tmp_path, caplog
     transactions = SqlAlchemyTransactionOperations((app if is_same_engine else other).engine)
 
     def store(tab):
-        with OutboxUnitOfWork(
-            transactions=transactions,
-            store=app.store,
-            encoding=app.outbox.encoding,
-            repositories={Tab: Tabs(transactions.connection)},
-        ) as work:
-            work.add(tab)
-            work.commit()
+        commit_without_session(app, transactions, tab)
         if tab.id == 2:
             raise LookupError
 
@@ -382,3 +387,15 @@ def test_outbox_unit_of_work_joins_the_repository_or_warns(app, tmp_path, caplog
 
     assert len(stored(app)[1]) == (1 if is_same_engine else 2)
     assert caplog.text.count("commits the events of tab separately") == (not is_same_engine)
+
+
+def test_outbox_unit_of_work_joins_the_repository_on_the_testers_engine(
+    app, outbox_tester, tmp_path
+):
+    real = new_app(sa.create_engine(f"sqlite:///{tmp_path}/real.db", poolclass=sa.NullPool))
+    outbox_tester(real, engine=app.engine)
+    transactions = SqlAlchemyTransactionOperations(real.engine)
+
+    transactions.execute(lambda: commit_without_session(real, transactions, Tab(id=1).note(1)))
+
+    assert stored(app) == ([[1]], [(1, 0)])
