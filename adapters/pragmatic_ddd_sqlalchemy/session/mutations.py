@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.session.children import (
 )
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
 from pragmatic_ddd_sqlalchemy.session.snapshots import (
+    MutableAttributes,
     copy_snapshots,
     mutable_attributes,
     take_snapshots,
@@ -147,7 +148,7 @@ class MutationTracker:
         """Expire the unflushed changes of a rolled-back savepoint, as for assignments."""
         for state in self._all_tracked(session):
             instance = state.obj()
-            mutable = mutable_attributes(state.class_)
+            mutable = _mutable_of(state)
             if mutable and state.persistent and (names := mutable.differing_columns(state)):
                 Session.expire(session, instance, names)  # the override would drop older events
 
@@ -189,7 +190,7 @@ class MutationTracker:
         for child in session.identity_map.values() if classes else ():
             state = attributes.instance_state(child)
             if state.class_ in classes and state not in states:
-                mutable = mutable_attributes(state.class_)
+                mutable = _mutable_of(state)
                 is_changed = mutable is not None and mutable.differing_columns(state)
                 if is_changed and self._with_events.keys() & _roots_of(session, state):
                     states[state] = None
@@ -259,7 +260,7 @@ def merging_changes(session: Session, given: object, *, load: bool) -> Iterator[
     is_mutable = isinstance(given, AggregateRoot) and mutable_classes(owner.mapper)
     parts = loaded_parts(owner) if is_mutable else []
     for state in parts:
-        if mutable := mutable_attributes(state.class_):
+        if mutable := _mutable_of(state):
             mutable.copy_composites(state)  # merge() copies only columns
     yield
     for state in () if load else parts:
@@ -271,7 +272,7 @@ def _flag_changes(states: Iterable[State]) -> _Unknown:
     unknown = {}
     for state in states:
         instance = state.obj()  # keeps it alive meanwhile
-        mutable = mutable_attributes(state.class_)
+        mutable = _mutable_of(state)
         if instance is None or mutable is None or state.was_deleted:
             continue
         if names := mutable.flag_changes(state):
@@ -291,3 +292,8 @@ def _roots_of(session: Session, state: State) -> Iterable[State]:
         with session.no_autoflush:  # this may load a foreign key
             found.add(instance)
     return found.roots
+
+
+def _mutable_of(state: State) -> MutableAttributes | None:
+    cls: type = state.class_  # mypy does not take type[Any] for hashable
+    return mutable_attributes(cls)
