@@ -37,8 +37,10 @@ def json_document() -> sa.types.TypeEngine[Any]:
 class ValueObjectType(sa.types.TypeDecorator[T]):
     """Stores immutable values, such as frozen attrs instances or tuples of them, as JSON.
 
-    An attribute is saved when a new value is assigned to it. In-place changes would go undetected,
-    so mutable types such as lists are rejected. The fields of a frozen class are not checked.
+    An attribute is saved when a new value is assigned to it. In-place changes are detected only
+    in aggregates, so mutable types such as lists are rejected. The fields of a frozen class are not
+    checked.
+
     ``None`` is stored as NULL. To filter on a field, use
     ``column["currency"].as_string() == "EUR"``.
 
