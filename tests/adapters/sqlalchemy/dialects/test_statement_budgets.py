@@ -66,7 +66,8 @@ _BUDGETS = {
         purge_batch=2,
         chores=2,
     ),
-    "sqlite": _WITH_RETURNING,
+    # A round reads before it takes the write lock.
+    "sqlite": _WITH_RETURNING._replace(clean_round=4, troubled_round=8),
 }
 
 
