@@ -19,6 +19,7 @@ from typing import Any
 
 from pragmatic_ddd.domain.aggregate import AggregateRoot, pending_state
 from pragmatic_ddd.domain.model import ORM_STATE, has_attrs_fields, is_pydantic_model
+from pragmatic_ddd.domain.transient import transient_names
 
 # Any, throughout this module: the objects are the application's, or SQLAlchemy's.
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
@@ -30,7 +31,8 @@ _ABSENT = object()
 class Checkpoint:
     """The fields, children, value objects and pending events of an aggregate at one moment.
 
-    Other aggregates and the objects of other libraries are referenced, but not restored.
+    Other aggregates, the objects of other libraries and objects in transient fields, which may be
+    shared services, are referenced but not restored.
     """
 
     def __init__(self, aggregate: AggregateRoot) -> None:
@@ -115,7 +117,14 @@ class _Object:
     def __init__(self, instance: object) -> None:
         self._instance = instance
         self._fields = _fields_of(instance)
-        self.values: Collection[Any] = self._fields.values()
+        self._nested = {
+            name: value for name, value in self._fields.items() if type(value) not in _SCALARS
+        }
+        if self._nested and hasattr(type(instance), "__transient__"):
+            for name in transient_names(type(instance)):
+                if not isinstance(self._nested.get(name), _CONTAINERS):
+                    self._nested.pop(name, None)
+        self.values: Collection[Any] = self._nested.values()
 
     def has_changed(self) -> bool:
         return bool(self._changed_names())
@@ -158,13 +167,12 @@ class _MappedObject(_Object):
         self._history = dict(state.committed_state)
         self._expired_names = set(state.expired_attributes)
         self._is_expired = False
-        self._collections = {
-            relationship.key: _plain_copy(self._fields[relationship.key])
-            for relationship in state.mapper.relationships
-            if relationship.uselist and relationship.key in self._fields
-        }
-        if self._collections:
-            self.values = list((self._fields | self._collections).values())
+        self._collections: dict[str, Collection[Any]] = {}
+        for name, value in self._nested.items():
+            relationship = state.mapper.relationships.get(name)
+            if relationship is not None and relationship.uselist:
+                self._collections[name] = _plain_copy(value)
+        self._nested.update(self._collections)  # only SQLAlchemy may change the original ones
 
     def has_changed(self) -> bool:
         return super().has_changed() or any(map(self._has_other_members, self._collections))
@@ -233,10 +241,15 @@ class _MappedObject(_Object):
         return not _are_identical(_items_of(saved), _items_of(current))
 
 
+def _part_for(instance: object) -> _Object:
+    is_mapped = ORM_STATE in getattr(instance, "__dict__", ())
+    return _MappedObject(instance) if is_mapped else _Object(instance)
+
+
 def _parts_of(aggregate: AggregateRoot) -> list[_Container | _Object]:
-    parts: list[_Container | _Object] = []
+    parts: list[_Container | _Object] = [_part_for(aggregate)]
     seen: set[int] = set()
-    queue: list[Any] = [aggregate]
+    queue = list(parts[0].values)
     root_type: type = type(aggregate)
     while queue:
         value = queue.pop()
@@ -244,9 +257,8 @@ def _parts_of(aggregate: AggregateRoot) -> list[_Container | _Object]:
         if kind in _SCALARS or id(value) in seen:
             continue
         seen.add(id(value))
-        if value is aggregate or _is_model_class(kind, root_type):
-            is_mapped = ORM_STATE in getattr(value, "__dict__", ())
-            parts.append(_MappedObject(value) if is_mapped else _Object(value))
+        if _is_model_class(kind, root_type):
+            parts.append(_part_for(value))
             queue.extend(parts[-1].values)
         elif isinstance(value, _CONTAINERS):
             parts.append(_Container(value))

@@ -53,7 +53,7 @@ def is_unmapped(cls: type, name: str) -> bool:
     # Mapped attributes are descriptors. Asking the mapper could configure it too early.
     declared = next((vars(owner)[name] for owner in cls.__mro__ if name in vars(owner)), None)
     is_mapped = hasattr(declared, "__get__") and not isinstance(declared, InstanceDefault)
-    return not is_mapped and name not in _transient_names(cls)
+    return not is_mapped and name not in transient_names(cls)
 
 
 def warn_if_unmapped(instance: object, **values: object) -> None:
@@ -65,7 +65,8 @@ def warn_if_unmapped(instance: object, **values: object) -> None:
                 UnmappedField(cls, name).warn_once()
 
 
-def _transient_names(cls: type) -> set[str]:
+def transient_names(cls: type) -> set[str]:
+    """Return the names that a class and its bases list in ``__transient__``."""
     names: set[str] = set()
     for owner in cls.__mro__:
         declared = vars(owner).get("__transient__", ())

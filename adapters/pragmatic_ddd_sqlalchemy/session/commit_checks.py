@@ -251,8 +251,11 @@ def _check_statement(
     for participant in connection.info.get(_PARTICIPANTS_KEY, ()):
         stack = participant.stack()
         if stack is not None and not participant.is_over and participant.has_unstored_events:
+            pins = stack.pins_with_events()
+            written = [pin.aggregate for state, pin in pins if stack.write_of(state)]
+            written += [entry.aggregate for entry in stack.unmapped or ()]
             _report_unstored(
-                [pin.aggregate for state, pin in stack.pins_with_events() if stack.write_of(state)],
+                [aggregate for aggregate in written if aggregate.triggered_events],
                 "a SQL statement (COMMIT, or DDL on MySQL) ends the session's transaction. Call "
                 "Session.commit() first",
                 strict=bool(_strictness_of(connection.engine)),
@@ -520,7 +523,7 @@ def _location(url: sa.URL) -> object:
 
 def _name(aggregate: AggregateRoot) -> str:
     """Name an aggregate without loading an expired attribute."""
-    state = instance_state(aggregate)
-    key = state.identity or (state.dict.get("id"),)
+    state = sa.inspect(aggregate, raiseerr=False)
+    key = getattr(state, "identity", None) or (vars(aggregate).get("id"),)
     identity = key[0] if len(key) == 1 else key
     return f"{aggregate.aggregate_name} {identity!r} ({type(aggregate).__name__})"

@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import PassiveFlag, Session, attributes, selectinload
 
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.model import ORM_STATE
 from pragmatic_ddd_sqlalchemy.session.children import (
     Relationship,
     has_children,
@@ -26,10 +27,10 @@ _MAX_KEYS = 500
 
 def load_whole(session: Session, aggregate: AggregateRoot) -> None:
     """Load the missing columns, children and links, except for those that the mapping defers."""
-    root: State | None = sa.inspect(aggregate, raiseerr=False)
-    if root is None or root.session is not session:
+    root: State | None = vars(aggregate).get(ORM_STATE)
+    if root is None or not (root.expired_attributes or has_children(root.mapper)):
         return
-    if not (root.expired_attributes or has_children(root.mapper)):
+    if root.session is not session:
         return
     level = [root]
     seen: set[State] = set()

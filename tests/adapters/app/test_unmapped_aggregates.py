@@ -243,6 +243,14 @@ def test_an_unsaved_event_or_a_broken_rule_fails_the_commit(app, mistake, error)
     assert stored(app) == ([], [])
 
 
+def test_a_commit_statement_cannot_store_the_state_without_its_events(app):
+    with app.unit_of_work() as work:
+        save(work, Tab(id=1).note(1))
+        with pytest.raises(UnitOfWorkError, match="events of tab 1"):
+            work.session.execute(sa.text("COMMIT"))
+        work.rollback()
+
+
 def test_logic_needs_a_repository_on_the_same_session(app):
     tab = Tab(id=1, version=1)
     with app.unit_of_work() as work:

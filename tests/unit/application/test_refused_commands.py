@@ -31,6 +31,7 @@ class Totalling:
 
 
 class Tank(Totalling, AggregateRoot, name="tank"):
+    __transient__ = ("service",)
     fills: TrackedList[int] = attrs.Factory(TrackedList)
     gauge: Gauge = attrs.Factory(lambda: Gauge({0: set()}))
     total: int = 0
@@ -106,6 +107,18 @@ def test_a_refusal_restores_a_loaded_aggregate_to_its_stored_state(new_work):
             work.commit()
 
     assert (tank.fills, tank.version, len(tank.triggered_events)) == ([1], 1, 0)
+
+
+def test_a_refusal_does_not_rewind_a_service_in_a_transient_field(new_work):
+    tank = Tank(id="t").fill(50)
+    tank.service = Sink()
+
+    with pytest.raises(BrokenRuleAggregateError):
+        CommandExecutor(new_work).execute(
+            tank, lambda tank: tank.service.litres.append(1), rule=FITS
+        )
+
+    assert tank.service.litres == [1]
 
 
 def test_an_aggregate_that_was_loaded_past_the_unit_of_work_is_named(new_work, caplog):
