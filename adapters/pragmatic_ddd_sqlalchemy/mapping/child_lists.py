@@ -19,18 +19,18 @@ POSITION_ATTRIBUTE = "_stored_position"
 class ChildList(list[Any]):
     """A list that removes and appends all its children to reorder them."""
 
-    @collection.appender
+    @collection.appender  # type: ignore[untyped-decorator]  # in SQLAlchemy
     def _append_loaded(self, child: object) -> None:
         """The ORM fills the list through this, so that loading changes no position."""
         list.append(self, child)
 
-    @collection.internally_instrumented
+    @collection.internally_instrumented  # type: ignore[untyped-decorator]  # in SQLAlchemy
     def __setitem__(self, index: Any, value: Any) -> None:  # noqa: ANN401  # an item or a slice
         children = list(self)
         children[index] = value
         self._replace(children)
 
-    @collection.internally_instrumented
+    @collection.internally_instrumented  # type: ignore[untyped-decorator]  # in SQLAlchemy
     def insert(self, index: SupportsIndex, child: object) -> None:
         self._replace([*self[:index], child, *self[index:]])
 

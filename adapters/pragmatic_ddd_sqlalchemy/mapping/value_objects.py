@@ -77,8 +77,8 @@ def value_attribute(name: str, layout: ValueLayout) -> hybrid_property[Any]:
         for attribute, content in layout.flatten(value).items():
             setattr(entity, attribute, content)
 
-    def compare(entity_class: object) -> Comparator[Any]:
-        return _ValueComparator(entity_class, layout)
+    def compare(cls: object) -> Comparator[Any]:
+        return _ValueComparator(cls, layout)
 
     read.__name__ = name  # a hybrid takes its name from the getter
     return hybrid_property(read, write).comparator(compare)

@@ -21,6 +21,7 @@ from pragmatic_ddd_app.wiring.service_options import ServiceOptions
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, make_sqlite_safe, outbox_table
 from tests.adapters.sqlalchemy.durable.service import (
+    EVERY_DATABASE,
     HOUR,
     PATIENCE,
     TABLES,
@@ -33,6 +34,13 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.servers import redis_url
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
+_SLOW_SERVERS = [
+    pytest.param(*server.values, marks=[*server.marks, pytest.mark.slow])
+    for server in EVERY_DATABASE[1:]
+]
+on_sqlite_and_slowly_on_servers = pytest.mark.parametrize(
+    "database", ["sqlite", *_SLOW_SERVERS], indirect=True
+)
 
 
 class Write(Job, name="service.write"):
@@ -140,7 +148,7 @@ def test_the_name_is_only_the_default_group(new_service, options, group):
     assert (app.subscribers.group, app.service_name) == (group, "shop")
 
 
-@on_every_database
+@on_sqlite_and_slowly_on_servers
 def test_an_async_service_stores_work_under_its_name(database, caplog):
     router = Router()
 
@@ -201,7 +209,7 @@ def test_doctor_reports_the_old_work_as_an_error(new_service, durable):
     assert any("outbox_message" in problem for problem in errors)
 
 
-@on_every_database
+@on_sqlite_and_slowly_on_servers
 def test_a_second_service_needs_its_own_outbox_table(new_service, new_engine, database, caplog):
     shop = new_service()
     commit(new_service(roles=[]), "waiting")
