@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from pragmatic_ddd.application.command_executor import CommandExecutor
 from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import map_aggregate
@@ -309,3 +310,18 @@ def test_a_value_that_would_load_differently_is_rejected(tour):
         tour.contact = Contact()
 
     assert tour.offer == Offer(PRICE)
+
+
+def test_a_failed_command_leaves_nothing_in_a_detached_aggregate(app, tour):
+    def fail(tour):
+        edit(tour)
+        swap(tour)
+        raise ValueError("sold out")
+
+    expected = attrs.asdict(tour) | {"_status": "cancelled", "version": 2}
+    commands = CommandExecutor(app.unit_of_work)
+    with pytest.raises(ValueError, match="sold out"):
+        commands.execute(tour, fail)
+    commands.execute(tour, Tour.cancel)
+
+    assert attrs.asdict(reload(app, tour)) == expected
