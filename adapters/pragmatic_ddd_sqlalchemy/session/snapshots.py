@@ -281,7 +281,7 @@ def _loads_mutable_values(column_type: sa.types.TypeEngine[Any]) -> bool:
     if isinstance(column_type, sa.TypeDecorator):
         converts = any(
             getattr(type(column_type), method) is not getattr(sa.TypeDecorator, method)
-            for method in ("process_result_value", "result_processor", "load_dialect_impl")
+            for method in ("process_result_value", "result_processor")
         )
         return converts or _loads_mutable_values(column_type.impl_instance)
     # MySQL's SET and a user's subclass of String inherit a python_type that they do not load.
