@@ -10,7 +10,7 @@ The class only saves each method from handling the unit of work. Services do not
 """
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import attrs
 
@@ -42,7 +42,7 @@ class ApplicationService:
     )
 
     def __init__(self, commands: ICommandExecutor) -> None:
-        field = attrs.fields(ApplicationService).commands
+        field: Any = attrs.fields(ApplicationService).commands  # its validator is not None
         field.validator(self, field, commands)  # attrs.validate would read a subclass's fields
         object.__setattr__(self, "commands", commands)  # a subclass may be frozen
 
