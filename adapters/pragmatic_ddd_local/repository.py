@@ -9,6 +9,7 @@ from pragmatic_ddd.application.arguments import check_class, check_type, of_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import WORK_UNIT_STATE
 from pragmatic_ddd.domain.entity import id_of, lookup_key
+from pragmatic_ddd.domain.invariants import check_invariants
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_local.transactions import InMemoryTransaction, InMemoryTransactionOperations
 
@@ -75,6 +76,7 @@ class InMemoryRepository(Generic[AggregateT]):
         aggregate.trigger_data_sync_hook()
         with self.transactions.lock:
             self._check_version(aggregate)
+            check_invariants(aggregate)
             self._writes().save(aggregate)
 
     def _remove(self, aggregate: AggregateT) -> None:

@@ -24,6 +24,7 @@ from sqlalchemy.orm import Mapper, Session, attributes
 from pragmatic_ddd.application.arguments import check_class, check_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd.domain.invariants import check_invariants
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.keys import identity_of, key_values
@@ -138,6 +139,8 @@ class Repository(Generic[AggregateT]):
             if not is_new:
                 touch(aggregate)
             self.session.flush()
+            if not isinstance(self.session, OutboxSession):  # its commit checks nothing
+                check_invariants(aggregate)
 
     def _attach(self, aggregate: AggregateT) -> None:
         if sa.inspect(aggregate).key is None and not aggregate.is_new:

@@ -21,8 +21,8 @@ from pragmatic_ddd_sqlalchemy.session.children import (
 from pragmatic_ddd_sqlalchemy.session.savepoints import State
 
 # The default, and the eager strategies. Any other is a decision not to load.
-_LOADED_STRATEGIES = frozenset({"select", "selectin", "joined", "subquery", "immediate", False})
-_MAX_KEYS = 500
+LOADED_STRATEGIES = frozenset({"select", "selectin", "joined", "subquery", "immediate", False})
+MAX_KEYS = 500
 
 
 def load_whole(session: Session, aggregate: AggregateRoot) -> None:
@@ -43,7 +43,7 @@ def load_whole(session: Session, aggregate: AggregateRoot) -> None:
                 parents[relationship].append(state)
         level = []
         for relationship, states in parents.items():
-            if relationship.lazy in _LOADED_STRATEGIES:
+            if relationship.lazy in LOADED_STRATEGIES:
                 _load_relationship(session, relationship, states)
             if holds_children(relationship):
                 level.extend(_loaded_children(relationship, states))
@@ -63,8 +63,8 @@ def _load_relationship(
     if len(missing) > 1:  # lazy loading would take one query for each parent
         mapper = relationship.parent
         query = sa.select(mapper).options(selectinload(relationship.class_attribute))
-        for start in range(0, len(missing), _MAX_KEYS):
-            keys = [state.identity for state in missing[start : start + _MAX_KEYS]]
+        for start in range(0, len(missing), MAX_KEYS):
+            keys = [state.identity for state in missing[start : start + MAX_KEYS]]
             session.scalars(query.where(sa.tuple_(*mapper.primary_key).in_(keys))).unique().all()
     for state in missing:
         getattr(state.obj(), relationship.key)

@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 import attrs
 from sqlalchemy import Connection, Table
 from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.orm import Session, SessionTransaction, object_mapper, object_session
+from sqlalchemy.orm import Session, SessionTransaction, class_mapper, object_mapper, object_session
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.interfaces import ORMOption
 
@@ -26,11 +26,12 @@ from pragmatic_ddd.domain.aggregate import (
     observe_collection,
 )
 from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd.domain.invariants import check_declarations, invariants_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.session import unstored
-from pragmatic_ddd_sqlalchemy.session.children import has_children
+from pragmatic_ddd_sqlalchemy.session.children import has_children, is_under_invariants
 from pragmatic_ddd_sqlalchemy.session.commit_checks import note_collection
 from pragmatic_ddd_sqlalchemy.session.mutations import MutationTracker, merging_changes
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
@@ -74,6 +75,7 @@ class SessionWork:
         versions_before: The original versions of inserted aggregates.
         versions_to_update: The previous versions of aggregates that are being updated.
         has_hooks: Whether the session has seen an aggregate with a data-sync hook.
+        has_invariants: Whether it has seen a root with invariants, or a child of one.
         synced: Aggregates whose hook has already been called for their next write.
         hook_events: The events that hooks have raised in the open transaction.
         held: While roots are locked, the aggregates that can have children. The identity map is
@@ -97,6 +99,7 @@ class SessionWork:
     versions_before: "WeakKeyDictionary[State, object] | None" = None  # created lazily
     versions_to_update: dict[State, object] = attrs.field(factory=dict)
     has_hooks: bool = False
+    has_invariants: bool = False
     synced: set[State] = attrs.field(factory=set)
     hook_events: dict[State, list[object]] = attrs.field(factory=dict)
     held: dict[State, AggregateRoot] | None = None
@@ -112,6 +115,8 @@ class SessionWork:
 
     def adopt(self, session: Session) -> None:
         """Observe the aggregates that were in the session before it had an outbox."""
+        for cls in filter(is_under_invariants, {type(instance) for instance in session}):
+            self.enforce_invariants(session, cls)
         for one in list(session):
             if isinstance(one, AggregateRoot):
                 observe_collection(one, _collecting)
@@ -167,6 +172,12 @@ class SessionWork:
         """Protect the session's aggregates, whether or not a unit of work uses it."""
         self.has_handler = True
         self._protect(session)
+
+    def enforce_invariants(self, session: Session, cls: type) -> None:
+        """Protect the instances of a class that is under invariants, even in a plain session."""
+        _check_can_enforce(cls)
+        self.has_invariants = True
+        self.mutations.track_classes(session, [cls])  # what is checked must also be stored
 
     def stop_locking_roots(self) -> None:
         """Undo ``lock_roots`` when the unit of work ends."""
@@ -541,6 +552,16 @@ def has_hook(instance: object) -> TypeGuard[AggregateRoot]:
         isinstance(instance, AggregateRoot)
         and type(instance).trigger_data_sync_hook is not AggregateRoot.trigger_data_sync_hook
     )
+
+
+@functools.lru_cache(maxsize=1000)
+def _check_can_enforce(cls: type) -> None:
+    check_declarations(cls)  # a mapped child need not be an Entity, which checks itself
+    if (names := invariants_of(cls)) and class_mapper(cls).version_id_col is None:
+        raise TypeError(
+            f"{cls.__name__} is mapped without a version, so concurrent transactions could break "
+            f"its invariants ({', '.join(names)}): add Versioned to it, or set version_id_col"
+        )
 
 
 def _is_changed(state: State, *, cascade: str) -> bool:

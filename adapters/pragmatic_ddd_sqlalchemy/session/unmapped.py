@@ -19,6 +19,7 @@ from pragmatic_ddd.domain.aggregate import (
 )
 from pragmatic_ddd.domain.checkpoint import Checkpoint
 from pragmatic_ddd.domain.entity import id_of, is_identified_by
+from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd.domain.scheduling import TimerRequest
 from pragmatic_ddd.domain.typed_ids import id_spellings, id_text
 from pragmatic_ddd.errors import ConcurrencyError, ForeignEventError, UnitOfWorkError
@@ -146,6 +147,28 @@ class UnmappedAggregates:
             observe_collection(aggregate, _already_tracked)
             note_tracked(aggregate)
         return self._entries[id(aggregate)]
+
+    def to_check(self) -> list[AggregateRoot]:
+        """Return those with invariants that the innermost transaction has added or changed.
+
+        An instance is left out if the aggregate was loaded again, and then saved or removed.
+        """
+        instances: dict[tuple[type, str], list[UnmappedAggregate]] = {}
+        for entry in self:
+            if has_invariants(entry.aggregate):
+                key = type(entry.aggregate), id_text(id_of(entry.aggregate))
+                if entry.is_removed:
+                    instances.pop(key, None)
+                else:
+                    instances.setdefault(key, []).append(entry)
+        aggregates = []
+        for entries in instances.values():
+            latest = max(entry.aggregate.old_version for entry in entries)
+            for entry in entries:
+                is_changed = entry.outer is None or entry.checkpoint.has_changed()
+                if is_changed and entry.aggregate.old_version == latest:
+                    aggregates.append(entry.aggregate)
+        return aggregates
 
     def begin_savepoint(self) -> None:
         """Take the checkpoints that a rollback of the new savepoint restores."""
