@@ -1,4 +1,4 @@
-"""Finds what a handler's parameters ask for, and provides it for each call."""
+"""Finds what the parameters of a handler or a command ask for, and provides it for each call."""
 
 import enum
 import functools
@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.message_context import MessageContext
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.annotations import signature_of
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import IBroadcastMessenger, IUnitOfWork
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_app.service_scope import (
@@ -109,6 +109,38 @@ def parameters_of(
     return found
 
 
+def command_parameters(name: str, function: Callable[..., object]) -> list[Parameter]:
+    """Return the parameters after the command that have no default.
+
+    Raises:
+        TypeError: A parameter cannot be injected.
+    """
+    found = []
+    for position, parameter in enumerate(signature_of(function).parameters.values()):
+        is_keyword = parameter.kind is parameter.KEYWORD_ONLY
+        where = f"command {name!r}: parameter {parameter.name!r}"
+        if position == 0 or not (is_keyword or parameter.kind in _POSITIONAL):
+            continue
+        if _is_depends(parameter.default):
+            raise TypeError(
+                f"{where} has a Depends default, which only FastAPI resolves: remove it"
+            )
+        if parameter.default is not parameter.empty:
+            continue
+        annotation = annotation_of(function, position)
+        if annotation is parameter.empty:
+            raise TypeError(
+                f"{where} has no annotation: annotate it as a session, a unit of work or a class "
+                "in the container, or give it a default"
+            )
+        if annotation is MessageContext:
+            raise TypeError(f"{where} cannot be a MessageContext: put what it needs in the command")
+        if problem := _annotation_problem(annotation):
+            raise TypeError(f"{where} {problem}")
+        found.append(Parameter(parameter.name, annotation, _source_of(annotation), is_keyword))
+    return found
+
+
 def annotation_of(
     handler: Callable[..., object], position: int, classes: Sequence[type] = ()
 ) -> object:
@@ -153,6 +185,12 @@ class Injector:
     def call(self, first: DomainEvent | list[DomainEvent], values: Mapping[Source, object]) -> Any:  # noqa: ANN401
         """Call the handler. ``values`` has what its transaction or its inbox provides."""
         event = first[0] if isinstance(first, list) else first  # a batch has one context
+        arguments, keywords = self._arguments(event, values)
+        return self.handler(first, *arguments, **keywords)
+
+    def _arguments(
+        self, event: DomainEvent | None, values: Mapping[Source, object]
+    ) -> tuple[list[object], dict[str, object]]:
         arguments: list[object] = []
         keywords: dict[str, object] = {}
         scope = None
@@ -165,7 +203,7 @@ class Injector:
                     scope = self._new_child()
                     add_call_values(scope, self._call_values(event, values), check)
                 value = scope.resolve(parameter.annotation)
-            elif parameter.source is Source.CONTEXT:
+            elif parameter.source is Source.CONTEXT and event is not None:
                 value = MessageContext.of(event, self.subscriber)
             else:
                 value = values[parameter.source]
@@ -173,9 +211,9 @@ class Injector:
                 keywords[parameter.name] = value
             else:
                 arguments.append(value)
-        return self.handler(first, *arguments, **keywords)
+        return arguments, keywords
 
-    def sources(self, event: DomainEvent, values: Mapping[Source, object]) -> set[Source]:
+    def sources(self, event: DomainEvent | None, values: Mapping[Source, object]) -> set[Source]:
         """Create each service as a trial, and return the sources that the handler depends on.
 
         Raises:
@@ -188,7 +226,7 @@ class Injector:
         return found
 
     def _check(
-        self, parameter: Parameter, event: DomainEvent, values: Mapping[Source, object]
+        self, parameter: Parameter, event: DomainEvent | None, values: Mapping[Source, object]
     ) -> Iterable[Source]:
         """Create a service as a trial, and return the sources that it may use."""
         service = parameter.annotation
@@ -210,6 +248,8 @@ class Injector:
         if isinstance(error, punq.MissingDependencyError | TypeError):
             advice = _resolution_advice(error, values)
             raise self._error(parameter, f"cannot be resolved: {error}; {advice}") from error
+        if event is None:  # a command's trial has the real values
+            raise error
         # The service may need a real message or its middleware.
         _logger.warning(
             "subscriber %r: %s could not be created, so the next message checks it: %s",
@@ -224,24 +264,46 @@ class Injector:
         child.register(IBroadcastMessenger, factory=self._messenger)
         return child
 
-    def _call_values(self, event: DomainEvent, values: Mapping[Source, object]) -> CallValues:
+    def _call_values(
+        self, event: DomainEvent | None, values: Mapping[Source, object]
+    ) -> CallValues:
         """Return factories for the session, unit of work and context of one call."""
 
         def provide(source: Source) -> object:
-            if source is Source.CONTEXT:
+            if source is Source.CONTEXT and event is not None:
                 return MessageContext.of(event, self.subscriber)
             return values[source]
 
         sources = _sources_by_key(values)
+        if event is None:
+            del sources[MessageContext]
         return {key: functools.partial(provide, source) for key, source in sources.items()}
 
     def _messenger(self) -> IBroadcastMessenger:
         registered = (self.container or _NO_SERVICES).instantiate(_Registered).messenger
         return self.messenger() if registered is None else registered
 
-    def _error(self, parameter: Parameter, problem: str) -> SubscriptionError:
+    def _error(self, parameter: Parameter, problem: str) -> Exception:
         where = f"subscriber {self.subscriber!r}: parameter {parameter.name!r}"
         return SubscriptionError(f"{where} {problem}")
+
+
+class CommandInjector(Injector):
+    """Provides what a handler gets, except ``MessageContext``. ``subscriber`` names the command."""
+
+    def call_command(self, command: object, values: Mapping[Source, object]) -> Any:  # noqa: ANN401  # the function's
+        """Call the function, or raise ``ConfigurationError`` if a service cannot be provided."""
+        try:
+            arguments, keywords = self._arguments(None, values)
+        except punq.MissingDependencyError:
+            # The service has passed its check with the values of a handler. Find the parameter.
+            self.sources(None, values)
+            raise
+        return self.handler(command, *arguments, **keywords)
+
+    def _error(self, parameter: Parameter, problem: str) -> Exception:
+        where = f"command {self.subscriber!r}: parameter {parameter.name!r}"
+        return ConfigurationError([f"{where} {problem}"])
 
 
 class _Registered:
@@ -261,6 +323,7 @@ def _sources_by_key(values: Mapping[Source, object]) -> dict[type, Source]:
         keys[type(work)] = Source.UNIT_OF_WORK
         if not isinstance(work, AsyncUnitOfWork):
             keys[IUnitOfWork] = Source.UNIT_OF_WORK
+            keys[SqlAlchemyUnitOfWork] = Source.UNIT_OF_WORK  # a joined one is a subclass
     return keys
 
 
@@ -270,6 +333,8 @@ def _resolution_advice(error: Exception, values: Mapping[Source, object]) -> str
     advice = "add what is missing with container.register(...)"
     if Source.SESSION not in values:
         return f"{advice}; a session needs a def with an Engine or an async def with an AsyncEngine"
+    if f"{MessageContext.__module__}.MessageContext" in str(error):
+        advice = "a command has no message, so give the service's MessageContext a default"
     if "AggregateT" in str(error):
         return "give the repository an __init__ that takes only the session"
     if isinstance(values[Source.SESSION], AsyncSession) and ".Session" in str(error):
@@ -301,9 +366,12 @@ def _annotation_problem(annotation: object) -> str | None:
     return None
 
 
+def _is_depends(default: object) -> bool:
+    return type(default).__module__.startswith("fastapi.") and hasattr(default, "dependency")
+
+
 def _warn_of_depends(subscriber: str, parameter: inspect.Parameter) -> None:
-    kind = type(parameter.default)
-    if kind.__module__.startswith("fastapi.") and hasattr(parameter.default, "dependency"):
+    if _is_depends(parameter.default):
         _logger.warning(
             "subscriber %r: FastAPI does not resolve parameter %r, which receives the Depends "
             "object itself; remove the default, and register its class in the container",

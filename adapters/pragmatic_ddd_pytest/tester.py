@@ -321,7 +321,7 @@ class OutboxTester:
         return EventEncoding(serializer=serializer).decode(found.message)
 
     def override(self, service: object, instance: object) -> None:
-        """Give handlers, and the services that they depend on, this instance until the test ends.
+        """Give handlers, commands and their services this instance until the test ends.
 
         The application's container is not changed. Its singletons are created anew, because they
         may hold the real service.
@@ -386,6 +386,9 @@ class OutboxTester:
         if self._subscriptions.durable is not None:
             self._durable = DurableDeliveries(wiring, self._subscriptions.durable, self._rows)
             enter(self._durable.isolated())
+        commands = self._app._commands  # noqa: SLF001
+        self._cleanup.callback(setattr, commands, "context", commands.context)
+        commands.context = self._handler_context
         messenger = cast("ApplicationMessenger", self._app.messenger)
         self._cleanup.callback(setattr, messenger, "replacement", messenger.replacement)
         messenger.replacement = self._messenger

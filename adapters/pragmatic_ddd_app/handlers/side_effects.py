@@ -17,6 +17,7 @@ from pragmatic_ddd.application.broadcast import BroadcastSubscriber
 from pragmatic_ddd.application.inbox.by_state import StateSubscriber
 from pragmatic_ddd_app.declarations.broadcast_order import order_problem
 from pragmatic_ddd_app.declarations.subscription import Subscription
+from pragmatic_ddd_app.running_call import RunningCall
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
 _logger = logging.getLogger(__name__)
@@ -48,14 +49,46 @@ running_handler: ContextVar[tuple[Subscription, SideEffects] | None] = ContextVa
 """The handler that is being called, if it is durable or has a transaction."""
 
 
-def watch_separate_commit(new_session: Session | AsyncSession) -> None:
-    """Warn if a unit of work that a handler has opened itself commits a change."""
+def watch_separate_commit(
+    new_session: Session | AsyncSession, call: RunningCall | None, effects: SideEffects
+) -> None:
+    """Warn if a unit of work that a handler or a command has opened itself commits a change."""
+    if call is not None and call.is_command:
+        caller = f"command {call.name!r}"
+    elif (running := _repeatable_handler()) is not None:
+        subscription, effects = running
+        caller = f"subscriber {subscription.name!r}"
+    else:
+        return
+    problem = (
+        f"{caller} has committed app.unit_of_work() in a separate transaction, so each retry or "
+        "redelivery repeats the change: take the session or the unit of work as a parameter, and "
+        "run commands with app.execute or commands_in(session). To commit separately on purpose, "
+        "use app.session()"
+    )
+    session = new_session.sync_session if isinstance(new_session, AsyncSession) else new_session
+    _warn_on_commit(session, effects, problem)
+
+
+def watch_separate_command(session: Session, command: str) -> None:
+    """Warn if a command commits separately because it cannot join the handler that started it."""
+    if (running := _repeatable_handler()) is not None:
+        subscription, effects = running
+        problem = (
+            f"subscriber {subscription.name!r} has committed command {command!r} in a separate "
+            "transaction, so each retry or redelivery repeats the change: execute it in a handler "
+            "of its own application, before that handler returns"
+        )
+        _warn_on_commit(session, effects, problem)
+
+
+def _repeatable_handler() -> tuple[Subscription, SideEffects] | None:
     running = running_handler.get()
     # A StateSubscriber owns its transaction, and recognizes a repetition by the stored state.
-    if running is None or isinstance(running[0].handler, StateSubscriber):
-        return
-    subscription, effects = running
-    session = new_session.sync_session if isinstance(new_session, AsyncSession) else new_session
+    return None if running is None or isinstance(running[0].handler, StateSubscriber) else running
+
+
+def _warn_on_commit(session: Session, effects: SideEffects, problem: str) -> None:
     has_written = False
     is_committed = False
 
@@ -75,13 +108,7 @@ def watch_separate_commit(new_session: Session | AsyncSession) -> None:
 
     def report(*_: object) -> None:
         if is_committed and (has_written or cast("OutboxSession", session).outbox_work.committed):
-            effects.warn_once(
-                subscription.name,
-                f"subscriber {subscription.name!r} has committed app.unit_of_work() in a separate "
-                "transaction, so each retry or redelivery repeats the change: take the session or "
-                "the unit of work as a parameter, and run commands with commands_in(session). To "
-                "commit separately on purpose, use app.session()",
-            )
+            effects.warn_once(problem, problem)
 
     sa.event.listen(session, "after_flush", note_write)
     sa.event.listen(session, "do_orm_execute", note_statement)

@@ -1,0 +1,1 @@
+"""``Application.execute``: runs a plain function as a command, in one transaction."""

@@ -1,0 +1,121 @@
+"""A command's function: checks its signature, and calls it with the handlers' injection."""
+
+import inspect
+import types
+import typing
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only
+
+from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.annotations import signature_of
+from pragmatic_ddd.domain.callables import is_async, synchronous_result
+from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd_app.handlers.context import HandlerContext
+from pragmatic_ddd_app.handlers.stages import values_of
+from pragmatic_ddd_app.injection import CommandInjector, Parameter, Source, command_parameters
+from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
+
+
+class CommandFunction:
+    """A function that can run as a command of an application.
+
+    Attributes:
+        name: The function's name, for messages.
+        session_class: The class with which its session parameter is annotated, if it has one.
+
+    Raises:
+        TypeError: Its signature is invalid, or does not fit the engine.
+    """
+
+    def __init__(self, function: Callable[..., object], context: HandlerContext) -> None:
+        if not callable(function) or isinstance(function, type):
+            raise TypeError(
+                f"expected a function, got {safe_repr(function)}: call "
+                "app.execute(function, command)"
+            )
+        named = getattr(function, "func", function)  # a partial has no name
+        self.name: str = getattr(named, "__name__", type(named).__name__)
+        self._function = function
+        self._is_async = context.sessions.is_async
+        self._check_signature()
+        parameters = command_parameters(self.name, function)
+        self.session_class: type | None = None
+        for parameter in parameters:
+            self._check_fits_engine(parameter)
+            if parameter.source is Source.SESSION:
+                self.session_class = parameter.annotation
+        self._injector = CommandInjector(
+            subscriber=self.name,
+            handler=function,
+            parameters=parameters,
+            container=context.container,
+            messenger=context.messenger,
+        )
+
+    def call(self, command: object, work: SqlAlchemyUnitOfWork) -> object:
+        """Create its services and run it to the end. With an async engine, use a greenlet."""
+        values = values_of(work)
+        if self.session_class and not isinstance(values[Source.SESSION], self.session_class):
+            raise self._error(
+                f"takes a {safe_repr(self.session_class)}, but its caller's session has another "
+                "class: pass a factory for that class as Application(sessions=...)"
+            )
+        result = self._injector.call_command(command, values)
+        if self._is_async:
+            result = await_only(result)
+            if inspect.iscoroutine(result):
+                result.close()
+                raise self._error("returned a coroutine, which has not run: await it")
+        if result is None:
+            self._check_not_missing_id(work.session)
+        return synchronous_result(f"command {self.name!r}", result)
+
+    def _check_signature(self) -> None:
+        function = self._function
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise self._error("must not be a generator: remove yield")
+        if (is_async(function) or is_async(inspect.unwrap(function))) != self._is_async:
+            if self._is_async:
+                raise self._error("must be an async def, because the engine is async")
+            raise self._error("must be a plain def, because the engine is not async")
+        try:
+            signature_of(function).bind_partial(None)
+        except TypeError:
+            raise self._error("must take the command as its first parameter") from None
+
+    def _check_fits_engine(self, parameter: Parameter) -> None:
+        if parameter.is_transactional and parameter.is_async != self._is_async:
+            fitting = "AsyncSession or AsyncUnitOfWork"
+            if not self._is_async:
+                fitting = "Session or IUnitOfWork"
+            raise self._error(
+                f"must annotate {parameter.name!r} as {fitting} for this engine, "
+                f"got {parameter.annotation.__name__}"
+            )
+
+    def _check_not_missing_id(self, session: Session) -> None:
+        """Reject ``return order.id`` before the flush, which no type checker notices."""
+        lacks_id = any(
+            isinstance(added, AggregateRoot) and id_of(added) is None for added in session.new
+        )
+        if lacks_id and _promises_value(self._function):
+            raise self._error(
+                "returned None despite its annotation. A generated id is None until the flush: "
+                "return the aggregate, or flush the session first"
+            )
+
+    def _error(self, problem: str) -> TypeError:
+        return TypeError(f"command {self.name!r} {problem}")
+
+
+def _promises_value(function: Callable[..., object]) -> bool:
+    try:
+        annotation = typing.get_type_hints(function).get("return")
+    except (NameError, AttributeError, SyntaxError, TypeError):
+        return False
+    is_one_type = isinstance(annotation, type | typing.NewType)
+    return is_one_type and annotation not in (types.NoneType, object, Any)

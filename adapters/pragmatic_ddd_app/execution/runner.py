@@ -1,0 +1,151 @@
+"""Runs a command: once in its caller's transaction, or else with retries in its own."""
+
+import dataclasses
+from collections.abc import Callable, Iterator
+from typing import cast
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.util import greenlet_spawn
+
+from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError
+from pragmatic_ddd_app.execution.function import CommandFunction
+from pragmatic_ddd_app.execution.transactions import joined_transaction, kept_open, new_transaction
+from pragmatic_ddd_app.handlers.context import HandlerContext
+from pragmatic_ddd_app.handlers.side_effects import watch_separate_command
+from pragmatic_ddd_app.handlers.stages import begin_work
+from pragmatic_ddd_app.running_call import RunningCall
+from pragmatic_ddd_app.wiring.sessions import Sessions
+from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
+from pragmatic_ddd_sqlalchemy.errors import (
+    conflicts_translated,
+    is_aborted_by_peer,
+    translate_error,
+)
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.transactions import back_off
+
+# A whole command takes longer than the statements for which ``back_off`` is tuned.
+_SKIPPED_BACKOFF_STEPS = 2
+_LAST_BACKOFF_STEP = 9  # up to a second
+
+
+@attrs.define(eq=False)
+class CommandRunner:
+    """Runs the commands of one application. Thread-safe.
+
+    Attributes:
+        context: Returns the sessions and services. A tester replaces it, for its overrides.
+        outbox: The outbox table.
+    """
+
+    context: Callable[[], HandlerContext]
+    outbox: sa.Table
+
+    def execute(self, function: Callable[..., object], command: object, attempts: object) -> object:
+        """Return the function's result, or a coroutine for it if the engine is async."""
+        context = self.context()
+        checked = CommandFunction(function, context)
+        if isinstance(command, AggregateRoot):
+            raise TypeError(
+                f"command {checked.name!r} got the aggregate {type(command).__name__}: pass its "
+                "id or its data, so that each attempt can load or create it"
+            )
+        if not isinstance(attempts, int) or isinstance(attempts, bool):
+            raise TypeError(f"attempts must be an int, got {safe_repr(attempts)}")
+        if attempts < 1:
+            raise ValueError(f"attempts must be at least 1, got {attempts}")
+        execution = _Execution(context.sessions, self.outbox, checked, command, attempts)
+        if not context.sessions.is_async:
+            return execution.run()
+        coroutine = greenlet_spawn(execution.run)
+        coroutine.__qualname__ = f"app.execute({checked.name})"  # shown if it is never awaited
+        return coroutine
+
+
+@attrs.frozen
+class _Execution:
+    sessions: Sessions
+    outbox: sa.Table
+    function: CommandFunction
+    command: object
+    attempts: int
+
+    def run(self) -> object:
+        caller = RunningCall.of(self.sessions)
+        if caller is None:
+            return self._run_with_retries()
+        # A retry would see the same snapshot, so the owner of the transaction has to retry.
+        with joined_transaction(caller.session_to_join(self.function.name), self.outbox) as work:
+            return self._call(work)
+
+    def _run_with_retries(self) -> object:
+        new_session = self.sessions.of_class(self.function.session_class)
+        attempt = 1
+        while True:
+            work = begin_work(new_session, as_unit=True)
+            watch_separate_command(work.session, self.function.name)
+            try:
+                with new_transaction(work, self.outbox):
+                    return self._call(work)
+            except Exception as error:
+                if not _is_safe_to_retry(error, work):
+                    raise
+                if attempt == self.attempts:
+                    summary = (
+                        f"command {self.function.name!r} failed in attempt {attempt}, its last"
+                    )
+                    if not isinstance(error, ConcurrencyError):
+                        raise ConcurrencyError(f"{summary}: {error}") from error
+                    error.add_note(summary)
+                    raise
+            back_off(min(attempt + _SKIPPED_BACKOFF_STEPS, _LAST_BACKOFF_STEP))
+            attempt += 1
+
+    def _call(self, work: SqlAlchemyUnitOfWork) -> object:
+        name = self.function.name
+        call = RunningCall(self.sessions, name, work.session, is_command=True)
+        try:
+            with call, kept_open(work, name), conflicts_translated():
+                result = self.function.call(self.command, work)
+        except DBAPIError as error:  # the same error, whether an autoflush or the commit finds it
+            raise translate_error(error, None, None) from error
+        for aggregate in _aggregates_in(result):
+            work._keep_readable(aggregate)  # noqa: SLF001
+        return result
+
+
+def _is_safe_to_retry(error: Exception, work: SqlAlchemyUnitOfWork) -> bool:
+    """Return whether the attempt has lost to a concurrent transaction, and stored nothing."""
+    # A listener can raise any error after the commit.
+    is_committed = cast("OutboxSession", work.session).outbox_work.committed is not None
+    if is_committed or isinstance(error, CommitOutcomeUnknownError):
+        return False
+    return isinstance(error, ConcurrencyError) or is_aborted_by_peer(error.__cause__)
+
+
+def _aggregates_in(result: object) -> Iterator[AggregateRoot]:
+    """Yield the aggregates in a result, also within collections, dataclasses and attrs classes."""
+    pending = [result]
+    seen: dict[int, object] = {}
+    while pending:
+        value = pending.pop()
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        cls = type(value)
+        if isinstance(value, AggregateRoot):
+            yield value
+        elif isinstance(value, dict):
+            pending += value.values()
+        elif isinstance(value, list | tuple | set | frozenset):
+            pending += value
+        elif hasattr(cls, "__mapper__"):
+            continue  # reading its fields would load its relationships
+        elif dataclasses.is_dataclass(cls):
+            pending += [getattr(value, field.name, None) for field in dataclasses.fields(cls)]
+        elif attrs.has(cls):
+            pending += [getattr(value, name, None) for name in attrs.fields_dict(cls)]

@@ -1,0 +1,138 @@
+"""The transaction of a command: a new one, or a savepoint in that of its caller."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import NoReturn, cast
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.util import await_only
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.aggregate import forget_operations, pull_broken_rules
+from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+from pragmatic_ddd_app.handlers.stages import values_of
+from pragmatic_ddd_app.injection import Source
+from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
+from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
+from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.joined_unit_of_work import JoinedUnitOfWork
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+
+
+@contextlib.contextmanager
+def new_transaction(work: SqlAlchemyUnitOfWork, outbox: sa.Table) -> Iterator[None]:
+    """Commit a new unit of work unless the block fails, and close it."""
+    connections: list[sa.Connection] = []
+
+    def prepare(_: Session, transaction: SessionTransaction, connection: sa.Connection) -> None:
+        if transaction.parent is None:
+            connections.append(connection)
+            watch_errors(connection.dialect)
+            # On SQLite, a transaction that has already read cannot wait for the lock.
+            take_write_lock(connection, outbox)
+
+    work.session.expire_on_commit = False
+    sa.event.listen(work.session, "after_begin", prepare)
+    with _committing(work):
+        work.session.begin()  # it connects to nothing
+        yield
+        # If the function has caught a database error, COMMIT could succeed and store nothing.
+        for connection in connections if work.session.is_active else ():
+            with translated(connection):
+                check_committable(connection)
+
+
+@contextlib.contextmanager
+def joined_transaction(session: Session, outbox: sa.Table) -> Iterator[SqlAlchemyUnitOfWork]:
+    """Yield a unit of work in a savepoint, which is released unless the block fails."""
+    with translated():  # a handler without a delivery or an inbox has not locked SQLite yet
+        take_write_lock(session.connection(bind_arguments={"clause": sa.update(outbox)}), None)
+    stack = cast("FrameStack", cast("OutboxSession", session).outbox_work.stack)  # it has begun
+    with JoinedUnitOfWork(session) as work, _separate_operations(session, stack):
+        try:
+            yield work
+            stack.check_rules()
+            work.commit()
+        except BaseException:
+            # Entering has checked the caller's rules, so these are the command's own.
+            stack.rule_error = None
+            for aggregate in _aggregates(session, stack):
+                pull_broken_rules(aggregate)
+            raise
+
+
+@contextlib.contextmanager
+def kept_open(work: SqlAlchemyUnitOfWork, command: str) -> Iterator[None]:
+    """Reject a commit, which a retry would repeat, and a rollback, which would pass for success."""
+    session = work.session
+    transaction = session.get_transaction()
+    begin = session.begin
+
+    def reject(action: str) -> NoReturn:
+        raise UnitOfWorkError(
+            f"command {command!r} must not {action}: app.execute commits when the function "
+            "returns, and rolls back when it raises"
+        )
+
+    def begin_savepoint(nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002  # Session.begin's signature
+        return begin(nested=True) if nested else reject("call session.begin()")
+
+    # No session event can veto a rollback or a close.
+    replacements: dict[str, Callable[..., object]] = {"begin": begin_savepoint}
+    for name in ("commit", "rollback", "close"):
+        replacements[name] = functools.partial(reject, f"call session.{name}()")
+    attributes = vars(session)
+    earlier = {name: attributes[name] for name in replacements if name in attributes}
+    attributes.update(replacements)
+    work._reject_end = reject  # noqa: SLF001
+    try:
+        yield
+    finally:
+        work._reject_end = None  # noqa: SLF001
+        for name in replacements:
+            del attributes[name]
+        attributes.update(earlier)
+    if session.get_transaction() is not transaction:
+        reject("end its transaction")
+
+
+@contextlib.contextmanager
+def _committing(work: SqlAlchemyUnitOfWork) -> Iterator[None]:
+    async_work = values_of(work)[Source.UNIT_OF_WORK]
+    if not isinstance(async_work, AsyncUnitOfWork):
+        with work:
+            yield
+            work.commit()
+        return
+    # The async methods protect the commit and the cleanup from a cancellation.
+    with contextlib.ExitStack() as cleanup:
+        await_only(async_work.__aenter__())
+        cleanup.push(lambda *failure: await_only(async_work.__aexit__(*failure)))
+        yield
+        await_only(async_work.commit())
+
+
+@contextlib.contextmanager
+def _separate_operations(session: Session, stack: FrameStack) -> Iterator[None]:
+    """Give a joined command's events the operations that they would have if it ran alone."""
+    earlier: list[tuple[AggregateRoot, str]] = []
+    for aggregate in _aggregates(session, stack):
+        earlier += [(aggregate, code) for code in aggregate.triggered_operations]
+        forget_operations(aggregate)
+    try:
+        yield
+    finally:
+        for aggregate in _aggregates(session, stack):
+            forget_operations(aggregate)
+        for aggregate, code in earlier:
+            aggregate.triggered_operations.add(code)
+
+
+def _aggregates(session: Session, stack: FrameStack) -> list[AggregateRoot]:
+    loaded = [instance for instance in session if isinstance(instance, AggregateRoot)]
+    return loaded + stack.aggregates
