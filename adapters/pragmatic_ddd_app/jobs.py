@@ -7,7 +7,6 @@ from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.message_context import current_events, with_headers
 from pragmatic_ddd.domain import Job
-from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.domain.typed_ids import (
     AnyId,
     id_text,
@@ -17,11 +16,12 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
 from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers, no_subscriber_error
 from pragmatic_ddd_app.wiring.arguments import checked_headers
-from pragmatic_ddd_app.wiring.awaiting import reject_await
+from pragmatic_ddd_app.wiring.awaiting import not_awaitable
 from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import JOB_TIMER, with_own_key
 
 
+@not_awaitable
 def enqueue(
     session: SessionOrUnitOfWork,
     job: Job,
@@ -52,7 +52,6 @@ def enqueue(
         ValueError: ``at`` has no time zone, the job is due in more than 100 years, or a header is
             invalid.
     """
-    reject_await("enqueue")
     sync_session = sync_session_of(session)
     _check_job(job)
     job = with_headers(job, checked_headers(headers))
@@ -77,12 +76,12 @@ def enqueue(
     elif _is_repetition(job):
         now = dt.datetime.now(dt.UTC)
         message = outbox.encoding.encode_occurrence(job, now, aggregate_type=job.event_type)
-        # Under one generated key, copies would block each other, or with latest_only be skipped.
-        recorder.write(with_own_key(message) if is_default_job_key(job.aggregate_id) else message)
+        recorder.write(with_own_key(message))
     else:
-        recorder.record(job.event_type, job.aggregate_id, job)
+        recorder.write(with_own_key(outbox.encoding.encode(job, aggregate_type=job.event_type)))
 
 
+@not_awaitable
 def cancel_job(session: SessionOrUnitOfWork, job_class: type[Job], key: AnyId) -> None:
     """Cancel a job that was enqueued with ``after`` or ``at``, once the session commits.
 
@@ -97,7 +96,6 @@ def cancel_job(session: SessionOrUnitOfWork, job_class: type[Job], key: AnyId) -
         TypeError: An argument has the wrong type.
         UnitOfWorkError: The session has no outbox, or the application lacks ``durable=True``.
     """
-    reject_await("cancel_job")
     sync_session = sync_session_of(session)
     _check_job_class(job_class)
     reject_in_read_model("cancel a job")

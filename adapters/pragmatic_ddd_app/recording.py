@@ -15,11 +15,12 @@ from pragmatic_ddd.domain.entity import id_of, is_identified_by, message_key
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd_app.wiring.arguments import checked_headers
-from pragmatic_ddd_app.wiring.awaiting import reject_await
+from pragmatic_ddd_app.wiring.awaiting import not_awaitable
 from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
 
+@not_awaitable
 def record_event(
     session: SessionOrUnitOfWork,
     instance: object,
@@ -51,7 +52,6 @@ def record_event(
             is saved in another transaction.
         ValueError: A header is invalid.
     """
-    reject_await("record_event")
     sync_session = sync_session_of(session)
     state = sa.inspect(instance, raiseerr=False)
     if not isinstance(state, InstanceState):

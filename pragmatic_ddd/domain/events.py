@@ -193,7 +193,12 @@ def is_default_job_key(key: str) -> bool:
 
 
 def _default_key(job: DomainEvent) -> str:
-    event_id = getattr(job, "event_id", None)  # a subclass that redeclares it has none yet
+    # A subclass that redeclares the id has none yet.
+    return generate_job_key(getattr(job, "event_id", None))
+
+
+def generate_job_key(event_id: str | None) -> str:
+    """Return ``default_job_key`` of the id, or of a random one if it is missing or too long."""
     if event_id and len(key := default_job_key(event_id)) <= MAX_ID_LENGTH:
         return key
     return default_job_key(uuid7_text())

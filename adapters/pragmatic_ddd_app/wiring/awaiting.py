@@ -1,30 +1,51 @@
 """A clear error for ``await`` on a function that returns ``None``.
 
-Returning an object whose ``__await__`` raises would be simpler, but would break callers that pass
-the result on, such as a handler that is a lambda.
+Always returning an object whose ``__await__`` raises would break callers that pass the result on,
+such as a handler that is a lambda. So only a call that precedes an ``await`` instruction gets one.
+The bytecode is only a hint, because native callers have no frame: it must never fail the call.
 """
 
 import dis
+import functools
 import inspect
+from collections.abc import Callable
+from types import FrameType
+from typing import NoReturn, TypeVar, cast
+
+import attrs
+
+FunctionT = TypeVar("FunctionT", bound=Callable[..., None])
 
 _ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _INSTRUCTION_BYTES = 2
 
 
-def reject_await(function_name: str) -> None:
-    """Raise ``TypeError`` if the result of the calling function is about to be awaited.
+def not_awaitable(function: FunctionT) -> FunctionT:
+    """Make the ``TypeError`` from awaiting the function's result name the mistake."""
 
-    If a version of Python compiles ``await`` differently, its own ``TypeError`` follows instead.
-    """
-    frame = inspect.currentframe()
-    for _ in range(2):  # past this function and the calling one
-        frame = None if frame is None else frame.f_back
-    if frame is None or not frame.f_code.co_flags & _ASYNC_FLAGS:
-        return
-    opcodes = frame.f_code.co_code[frame.f_lasti + _INSTRUCTION_BYTES :: _INSTRUCTION_BYTES]
-    names = (dis.opname[opcode] for opcode in opcodes)
-    if next((name for name in names if name != "CACHE"), None) == "GET_AWAITABLE":
+    @functools.wraps(function)
+    def call(*args: object, **options: object) -> object:
+        function(*args, **options)
+        return _NotAwaitable(function.__name__) if _caller_awaits(inspect.currentframe()) else None
+
+    return cast("FunctionT", call)  # code that passes a type check gets None
+
+
+@attrs.frozen
+class _NotAwaitable:
+    function_name: str
+
+    def __await__(self) -> NoReturn:
         raise TypeError(
-            f"{function_name}() is not a coroutine, because it sends no statement: remove `await`, "
-            "and await the session's commit() afterwards"
+            f"{self.function_name}() is not a coroutine, because it sends no statement: remove "
+            "`await`, and await the session's commit() afterwards"
         )
+
+
+def _caller_awaits(frame: FrameType | None) -> bool:
+    caller = None if frame is None else frame.f_back
+    if caller is None or not caller.f_code.co_flags & _ASYNC_FLAGS:
+        return False
+    opcodes = caller.f_code.co_code[caller.f_lasti + _INSTRUCTION_BYTES :: _INSTRUCTION_BYTES]
+    names = (dis.opname[opcode] for opcode in opcodes)
+    return next((name for name in names if name != "CACHE"), None) == "GET_AWAITABLE"

@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import TIMER_INDEX
 from pragmatic_ddd_sqlalchemy.errors import is_permanent
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import with_own_key
 from pragmatic_ddd_sqlalchemy.timers.store import (
     MAX_RETRY_DELAY,
     TimerRows,
@@ -298,7 +299,7 @@ class TimerFiring:
             return
         messages = [message_in(row) for row in rows]
         if kind is TimerKind.EVENT:
-            self.timers.store.store_in(connection, messages)
+            self.timers.store.store_in(connection, list(map(with_own_key, messages)))
             self.timers.delete_batch(connection, rows)
         elif self.deliveries is not None:
             received = list(map(_for_saga, rows, messages))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.domain.events import default_job_key, is_default_job_key
+from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import Values
@@ -55,7 +55,7 @@ class ScheduledJobs:
         repeated = []
         for row in rows:
             if stored_ids.get(row["owner_key"]) != row["message_id"]:
-                key = default_job_key(str(row["message_id"]))
+                key = generate_job_key(str(row["message_id"]))
                 owner_key = timers.key_of((str(row["aggregate_type"]), key))
                 repeated.append({**row, "aggregate_id": key, "owner_key": owner_key})
         timers.put(connection, repeated)
@@ -121,9 +121,15 @@ def with_distinct_keys(changes: Sequence[TimerChange]) -> Iterator[TimerChange]:
             yield change
 
 
-def with_own_key(job: OutboxMessage) -> OutboxMessage:
-    """Return a job without a key under a generated key that none of its copies has."""
-    return attrs.evolve(job, aggregate_id=default_job_key(job.message_id))
+def with_own_key(message: OutboxMessage) -> OutboxMessage:
+    """Give a job without a key a generated key that no copy has. Other messages are unchanged.
+
+    Under one key, copies would block each other, or with ``latest_only`` be skipped.
+    """
+    if message.aggregate_type != message.event_type or not is_default_job_key(message.aggregate_id):
+        return message
+    key = generate_job_key(message.message_id)
+    return message if key == message.aggregate_id else attrs.evolve(message, aggregate_id=key)
 
 
 def owners_to_keep(changes: Sequence[TimerChange]) -> set[tuple[str, str]]:

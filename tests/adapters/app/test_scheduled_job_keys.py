@@ -7,6 +7,7 @@ import attrs
 import pytest
 from sqlalchemy import orm
 
+from pragmatic_ddd.domain.events import MAX_ID_LENGTH
 from pragmatic_ddd_app import Router, cancel_job, enqueue
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.app.test_jobs import Write, commit, writing_router
@@ -70,6 +71,27 @@ def test_all_copies_from_a_handler_run_even_with_latest_only(new_engine, delay):
         outbox.deliver()
 
     assert sorted(labels) == list("abcd")
+
+
+def test_copies_do_not_supersede_their_pending_original(new_engine):
+    router = Router()
+    keys = {}
+
+    @router.subscriber("writer", latest_only=True, delay=2 * HOUR)
+    def write(job: Write) -> None:
+        keys[job.label] = job.aggregate_id
+
+    app = an_app(new_engine(), routers=[router])
+    job = Write(label="original")
+    with OutboxTester(app) as outbox:
+        commit(app, job, attrs.evolve(job, label="new id", event_id="copy"))
+        commit(app, attrs.evolve(job, label="long id", event_id="e" * MAX_ID_LENGTH))
+        commit(app, attrs.evolve(job, label="delayed"), after=HOUR)
+        outbox.advance(4 * HOUR)
+        outbox.deliver()
+
+    # Handlers see the original key, so a job that schedules itself again can still be cancelled.
+    assert keys == dict.fromkeys(["original", "new id", "long id", "delayed"], job.aggregate_id)
 
 
 def schedule_for(app, tenant, key, *, is_translated=True):
