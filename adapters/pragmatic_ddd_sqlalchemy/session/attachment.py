@@ -17,7 +17,7 @@ from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
 from pragmatic_ddd_sqlalchemy.session import hooks
 from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
-from pragmatic_ddd_sqlalchemy.session.failures import watch_failures
+from pragmatic_ddd_sqlalchemy.session.failures import watch_async_sessions
 from pragmatic_ddd_sqlalchemy.session.tracking import Attachment, OutboxSession
 
 _ATTACHMENT = "_pragmatic_ddd_attachment"  # an attribute of an engine or a session class
@@ -37,7 +37,7 @@ def attach_to(target: Any, attachment: Attachment) -> sa.Engine | None:  # noqa:
     Raises:
         TypeError: The target creates no sessions, or is a class that all sessions share.
     """
-    watch_failures()
+    watch_async_sessions()
     engine = getattr(target, "sync_engine", target)
     if isinstance(engine, sa.Engine):
         _attach_to_future_sessions(engine, attachment)

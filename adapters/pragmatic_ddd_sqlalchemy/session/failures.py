@@ -25,11 +25,16 @@ def is_failing() -> bool:
     return bool(flask and flask.has_app_context() and flask.g.get(_REQUEST_FAILED))
 
 
-def watch_failures() -> None:
-    """Observe the optional packages that the application has imported. Idempotent."""
+def watch_async_sessions() -> None:
+    """Observe how async sessions are closed, if the application has imported them. Idempotent."""
     if asyncio_extension := sys.modules.get("sqlalchemy.ext.asyncio"):
         _watch_async_sessions(asyncio_extension)
-    if flask := sys.modules.get("flask"):
+
+
+def watch_flask() -> None:
+    """Observe Flask's responses, if the application has imported it. Idempotent."""
+    flask = sys.modules.get("flask")
+    if flask is not None and hasattr(flask, "request_finished"):  # a thread may be importing it
         _watch_flask(flask)
 
 

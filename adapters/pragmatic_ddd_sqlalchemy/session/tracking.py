@@ -89,6 +89,7 @@ class SessionWork:
         started: The saga that a starting event has created, whose instance is recorded already.
         committed: The outbox rows of the latest commit, or ``None`` before the first.
         may_have_unstored: Whether anything was raised since ``dismiss_unstored``.
+        late_names: What the open transaction has taken over from ``after_commit`` listeners.
         zope_transaction: The transaction of zope.sqlalchemy that will look for events to commit.
     """
 
@@ -111,6 +112,7 @@ class SessionWork:
     started: Saga | None = None
     committed: Sequence[StoredMessage] | None = None
     may_have_unstored: bool = False
+    late_names: Sequence[str] = ()
     zope_transaction: object = None
 
     def adopt(self, session: Session) -> None:
@@ -131,6 +133,8 @@ class SessionWork:
             self.attachment = session.outbox_attachment
             if self.untracked is not None:
                 self.untracked.follow()
+            if self.waiting or self.waiting_records:
+                self.late_names = unstored.late_names(session)
             self.stack = FrameStack()
             self.stack.push(transaction)
             if self.mutations.is_active:
@@ -154,6 +158,9 @@ class SessionWork:
             return None
         if stack.is_committed:
             self.committed = stack.stored
+        elif self.late_names and not stack.is_sealed:  # a failed COMMIT may have stored them
+            unstored.report_late(self.late_names)
+        self.late_names = ()
         self.stack = None
         self.versions_before = None
         self.versions_to_update.clear()

@@ -9,6 +9,7 @@ Finalizers run in any thread. Nothing here may load an attribute or keep a sessi
 
 import atexit
 import functools
+import os
 import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -26,7 +27,7 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import pending_state
 from pragmatic_ddd.domain.model import ORM_STATE
 from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
-from pragmatic_ddd_sqlalchemy.session.failures import is_failing
+from pragmatic_ddd_sqlalchemy.session.failures import is_failing, watch_flask
 
 if TYPE_CHECKING:
     from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
@@ -38,6 +39,7 @@ _WATCH = "pragmatic_ddd.unstored"  # a key in ``InstanceState.info``
 
 _ADVICE = "call commit() after the last event or job, or rollback() to discard them on purpose"
 _LISTENER_ADVICE = "an after_commit listener is too late for the commit, so use before_commit"
+_LATE = f"no later transaction committed: {_LISTENER_ADVICE}"
 _CLOSED = "the session was closed with no later commit"
 _ABANDONED = "the session was never closed, or was used after close(), and had no later commit"
 _DETACHED = (
@@ -51,14 +53,18 @@ _watched: "WeakValueDictionary[int, OutboxSession | _DetachedEvents]" = WeakValu
 
 def watch_until_exit(owner: "OutboxSession | _DetachedEvents") -> None:
     """Report the owner's events when the process exits, if it still exists then."""
-    _register_exit_report()
+    _register_process_hooks()
+    watch_flask()  # it may have been imported after the outbox was attached
     _watched[id(owner)] = owner
 
 
 def report_close(session: "OutboxSession") -> None:
     """Report what a session that is about to close has not stored."""
     work = session.outbox_work
-    if not _is_reportable(session) or is_failing():
+    if not _is_reportable(session):
+        return
+    if is_failing():
+        report_late(late_names(session))
         return
     aggregates = _aggregates(work)
     if not _names(work, aggregates):
@@ -70,6 +76,22 @@ def report_close(session: "OutboxSession") -> None:
         else:
             lost.append(aggregate)
     warn_unstored(_names(work, lost), f"{_CLOSED}: {_advice(work)}")
+    work.late_names = ()  # the warning has included them
+
+
+def late_names(session: "OutboxSession") -> list[str]:
+    """Name what was raised while a commit was ending, and now waits for the next transaction."""
+    work = session.outbox_work
+    # Without autobegin, everything that is raised between two transactions waits.
+    is_late = work.committed is not None and session.autobegin
+    if not (is_late and work.may_have_unstored and _is_reportable(session)):
+        return []
+    return unstored_names(work.waiting.values(), work.waiting_records)
+
+
+def report_late(names: Iterable[str]) -> None:
+    """Report ``late_names`` despite a rollback or an error, because their cause is committed."""
+    warn_unstored(names, _LATE)
 
 
 def report_abandoned(session: "OutboxSession") -> None:
@@ -142,8 +164,10 @@ class _DetachedEvents:
 
 
 @functools.cache
-def _register_exit_report() -> None:
+def _register_process_hooks() -> None:
     atexit.register(_report_at_exit)
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=dismiss_all)  # the parent may still commit them
 
 
 def _report_at_exit() -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import copy
+import functools
 import gc
 import pickle
 import subprocess
@@ -123,6 +124,34 @@ def test_an_after_commit_listener_is_reported_unless_another_commit_follows(app,
     assert len(stored(app)) == 2
 
 
+@pytest.mark.parametrize("has_next_transaction", [True, False])
+@pytest.mark.parametrize("ending", ["close", "rollback", "exception"])
+def test_a_later_failure_does_not_hide_the_job_of_an_after_commit_listener(
+    app, reported, ending, has_next_transaction
+):
+    with contextlib.suppress(KeyError), app.session() as session:
+        sa.event.listen(session, "after_commit", lambda _: enqueue(session, Write(label="")))
+        session.commit()
+        if has_next_transaction:
+            session.get_one(Ticket, 1)
+        if ending == "rollback":
+            session.rollback()
+        elif ending == "exception":
+            raise KeyError
+
+    assert reported() == {JOB}
+
+
+def test_an_error_after_a_units_commit_does_not_hide_the_job_of_a_listener(app, reported):
+    with contextlib.suppress(KeyError), app.unit_of_work() as work:
+        session = work.session
+        sa.event.listen(session, "after_commit", lambda _: enqueue(session, Write(label="")))
+        work.commit()
+        raise KeyError
+
+    assert reported() == {JOB}
+
+
 def test_an_abandoned_session_is_freed_and_reported_without_sql(app, reported):
     session = orm.Session(app.engine)
     session.expire(raise_everything(session))
@@ -171,17 +200,35 @@ enqueue(session, Mail())
 {ending}
 """
 
+# The job belongs to the parent, so the child must not report it too.
+_FORK = "import os; os.fork() and os.wait()"
+_FLASK_IMPORTED_LATE = """
+session.rollback()
+import flask
+web = flask.Flask("shop")
+web.teardown_appcontext(lambda _: request_session.close())
+request_session = app.session()
+web.get("/")(lambda: enqueue(request_session, Mail()) or flask.abort(409))
+assert web.test_client().get("/").status_code == 409
+"""
+
 
 @pytest.mark.parametrize(
-    ("ending", "count"), [("", 1), pytest.param("raise KeyError", 0, marks=pytest.mark.slow)]
+    ("ending", "count"),
+    [
+        pytest.param(_FORK, 1, id="fork"),
+        pytest.param("raise KeyError", 0, marks=pytest.mark.slow, id="crash"),
+        pytest.param(_FLASK_IMPORTED_LATE, 0, marks=pytest.mark.slow, id="failed request"),
+    ],
 )
-def test_a_session_that_is_open_at_exit_is_reported(tmp_path, ending, count):
+def test_a_process_reports_only_the_job_that_it_forgets(tmp_path, ending, count):
     script = _SCRIPT.format(path=tmp_path / "shop.db", ending=ending)
     result = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=False
     )
 
     assert result.stderr.count("job shop.mail was discarded") == count, result.stderr
+    assert bool(result.returncode) == ending.startswith("raise"), result.stderr
     assert "Exception ignored" not in result.stderr
 
 
@@ -345,12 +392,25 @@ def test_awaiting_a_function_that_sends_no_statement_names_the_mistake(app):
             await cancel_job(session, Write, 1)
         with pytest.raises(TypeError, match=r"record_event\(\) is not a coroutine"):
             await record_event(session, Person(id=1), step(1))
+
+    with app.session() as session:
+        asyncio.run(main(session))
+        session.rollback()
+
+
+def test_awaiting_another_function_is_not_mistaken_for_awaiting_enqueue(app):
+    async def ignore(*_):
+        pass
+
+    async def main(session):
         assert await asyncio.sleep(0, enqueue(session, Write(label=""))) is None
+        # Native code has no frame, so this coroutine seems to call enqueue and await the result.
+        await ignore(*map(functools.partial(enqueue, session), [Write(label="")]))
 
     with app.session() as session, session.begin():
         asyncio.run(main(session))
 
-    assert stored(app) == ["durable.write"]
+    assert stored(app) == ["durable.write"] * 2
 
 
 @pytest.mark.parametrize("scope", ["factory", "request"])
