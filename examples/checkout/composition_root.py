@@ -1,12 +1,15 @@
 """Creates the application of one process, which runs one service or all three."""
 
+import punq
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from examples.checkout import contracts, payments, shipping
 from examples.checkout.database import metadata
 from examples.checkout.orders import domain
+from examples.checkout.orders.application.commands import PaymentTerms
 from examples.checkout.orders.infrastructure import subscribers
 from examples.checkout.orders.infrastructure.mapping import map_orders
+from examples.checkout.orders.infrastructure.order_repository import SqlAlchemyOrderRepository
 from examples.checkout.settings import Settings
 from pragmatic_ddd_app import Application
 
@@ -17,16 +20,21 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
     """Return the application, without starting it. Settings default to the environment."""
     settings = settings or Settings.from_environment()
     map_orders()
-    app = Application(
+    container = punq.Container()
+    container.register(domain.IOrderRepository, SqlAlchemyOrderRepository)
+    container.register(PaymentTerms, instance=PaymentTerms(settings.payment_timeout))
+    app = Application.service(
+        "shop",
         create_async_engine(settings.database_url),
         metadata=metadata,
         events=[*contracts.EVENTS, *domain.EVENTS, domain.PaymentOverdue],
         broker=settings.broker_url,
         topic=settings.topic if settings.broker_url else None,
-        group=f"{settings.topic}-{settings.service}" if settings.broker_url else None,
-        source="shop",
+        # Without a broker, the services share one outbox, so they must share their group too.
+        group=f"{settings.topic}-{settings.service}" if settings.broker_url else "shop",
         roles=settings.roles,
-        durable=True,
+        container=container,
+        prepare_sqlite=True,  # in WAL mode, the readers of one process do not block the others
         routers=[router for name, router in ROUTERS.items() if settings.runs(name)],
     )
     if settings.runs("orders"):

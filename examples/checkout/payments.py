@@ -64,6 +64,12 @@ class Payment(Base, Versioned, AggregateRoot, name="shop.payment"):
         )
 
 
+async def record_payment(order_id: str, work: AsyncUnitOfWork) -> PaymentStatus:
+    payment = await work.get(Payment, order_id)
+    payment.receive()
+    return payment.status
+
+
 # Both handlers have one name, so that a checkout's failure cannot overtake its request.
 @router.subscriber("payments")
 async def open_payment(event: PaymentRequested, work: AsyncUnitOfWork) -> None:

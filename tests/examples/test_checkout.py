@@ -71,11 +71,12 @@ def test_subscribers_run_in_the_api_process_without_a_broker(app) -> None:  # no
 
 # SQLite serializes writers, so this conflict cannot occur there.
 @pytest.mark.parametrize("database_url", EVERY_DATABASE[1:], indirect=True)
-def test_concurrent_change_is_a_conflict(app, client, monkeypatch) -> None:  # noqa: F811
+def test_command_is_repeated_after_a_concurrent_change(app, client, monkeypatch) -> None:  # noqa: F811
     order_id = place(client)
     get = SqlAlchemyOrderRepository.get
 
     async def get_and_lose_the_race(self, order_id: str) -> Order:
+        patch.undo()
         stale = await get(self, order_id)
         async with app.unit_of_work() as work:
             (await work.get(Order, order_id)).submit("home", Settings().payment_timeout)
@@ -86,7 +87,8 @@ def test_concurrent_change_is_a_conflict(app, client, monkeypatch) -> None:  # n
         patch.setattr(SqlAlchemyOrderRepository, "get", get_and_lose_the_race)
         response = client.post(f"/orders/{order_id}/cancellation", json={"reason": "too late"})
 
-    assert (response.status_code, error_types(response.json())) == (409, ["conflict"])
+    assert response.status_code == 409
+    assert error_types(response.json()) == ["shop.order.already-submitted"]
     assert client.get(f"/orders/{order_id}").json()["status"] == "submitted"
 
 

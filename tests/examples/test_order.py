@@ -16,7 +16,7 @@ from examples.checkout.orders.domain import (
     OrderOperations,
     OrderRules,
 )
-from examples.checkout.orders.domain.order_rules import LINE_RULES, MOST_PIECES, RULES_OF
+from examples.checkout.orders.domain.order_rules import MOST_PIECES, RULES_OF
 from pragmatic_ddd.domain import MessageCode
 from pragmatic_ddd.errors import BrokenRuleAggregateError, BrokenRuleError
 
@@ -112,26 +112,16 @@ def test_all_broken_line_rules_are_reported() -> None:
         Order.place("order-1", "ann", [too_many, DOLLAR_SAUCER])
 
     assert [(error.code, error.parameters) for error in caught.value] == [
-        ("shop.order.too-many-pieces", {"limit": MOST_PIECES, "pieces": MOST_PIECES + 1}),
-        ("shop.order.mixed-currencies", {"currencies": "EUR and USD"}),
+        ("shop.order.too-many-pieces", {"pieces": MOST_PIECES + 1}),
+        ("shop.order.mixed-currencies", {}),
     ]
-
-
-def test_invalid_line_is_not_added() -> None:
-    order = an_order()
-
-    with pytest.raises(BrokenRuleAggregateError, match="mixed-currencies"):
-        order.add_line(DOLLAR_SAUCER)
-
-    assert [line.as_item() for line in order.lines] == [TEACUP]
-    assert events_of(order) == [("placed", "place")]
 
 
 def test_every_message_and_operation_has_a_rule() -> None:
     of_operations = {item.message for rules in RULES_OF.values() for item in rules}
-    asked = of_operations | {item.message for item in LINE_RULES}
+    of_invariants = {OrderRules.NO_LINES, OrderRules.TOO_MANY_PIECES, OrderRules.MIXED_CURRENCIES}
 
-    assert asked == set(OrderRules.messages())
+    assert of_operations | of_invariants == set(OrderRules.messages())
     assert {OrderOperations.PLACE, *RULES_OF} == set(OrderOperations.operations())
 
 

@@ -15,7 +15,7 @@ def create_api(app: Application[AsyncEngine] | None = None) -> FastAPI:
     settings = Settings.from_environment()
     app = app or create_app(settings)
     api = FastAPI(title="Checkout", lifespan=app.lifespan)
-    api.state.app, api.state.settings = app, settings
+    api.state.app = app
     if settings.runs("orders"):
         api.include_router(orders.router)
     if settings.runs("payments"):

@@ -5,8 +5,6 @@ from typing import Annotated
 from fastapi import Depends, Request
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from examples.checkout.orders.application import OrderService
-from examples.checkout.orders.infrastructure.order_repository import transaction
 from pragmatic_ddd_app import Application
 
 
@@ -16,10 +14,3 @@ async def _app(request: Request) -> Application[AsyncEngine]:
 
 
 App = Annotated[Application[AsyncEngine], Depends(_app)]
-
-
-async def _orders(app: App, request: Request) -> OrderService:
-    return OrderService(lambda: transaction(app), request.app.state.settings.payment_timeout)
-
-
-Orders = Annotated[OrderService, Depends(_orders)]

@@ -14,9 +14,9 @@ from pragmatic_ddd.errors import (
 
 STATUS_OF: dict[type[Exception], HTTPStatus] = {
     AggregateNotFoundError: HTTPStatus.NOT_FOUND,
-    ConcurrencyError: HTTPStatus.CONFLICT,  # another transaction changed it first
+    ConcurrencyError: HTTPStatus.CONFLICT,  # every attempt has lost to another transaction
     BrokenRuleError: HTTPStatus.CONFLICT,  # RULES_OF: the order's status forbids the operation
-    BrokenRuleAggregateError: HTTPStatus.UNPROCESSABLE_ENTITY,  # LINE_RULES
+    BrokenRuleAggregateError: HTTPStatus.UNPROCESSABLE_ENTITY,  # the order's invariants
 }
 
 

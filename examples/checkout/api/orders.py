@@ -4,7 +4,7 @@ from typing import Annotated
 
 from fastapi import APIRouter, Query
 
-from examples.checkout.api.dependencies import App, Orders
+from examples.checkout.api.dependencies import App
 from examples.checkout.api.schemas import (
     Cancellation,
     Destination,
@@ -14,14 +14,8 @@ from examples.checkout.api.schemas import (
     OrderPage,
     OrderView,
 )
-from examples.checkout.orders.application import (
-    AddLine,
-    CancelOrder,
-    CloseAccount,
-    PlaceOrder,
-    SubmitOrder,
-    summary_of,
-)
+from examples.checkout.orders.application import commands
+from examples.checkout.orders.application.order_list import summary_of
 from examples.checkout.orders.domain import Order
 from examples.checkout.orders.infrastructure.order_list import SqlAlchemyOrderList
 from pragmatic_ddd.ports import PageRequest
@@ -30,34 +24,39 @@ router = APIRouter()
 
 
 @router.post("/orders", status_code=201)
-async def place_order(body: NewOrder, orders: Orders) -> OrderView:
+async def place_order(body: NewOrder, app: App) -> OrderView:
     items = tuple(item.to_domain() for item in body.items)
-    return _view(await orders.place(PlaceOrder(customer_id=body.customer_id, items=items)))
+    command = commands.PlaceOrder(customer_id=body.customer_id, items=items)
+    return _view(await app.execute(commands.place_order, command))
 
 
 @router.get("/orders/{order_id}")
-async def get_order(order_id: Id, orders: Orders) -> OrderView:
-    return _view(await orders.get(order_id))
+async def get_order(order_id: Id, app: App) -> OrderView:
+    async with app.unit_of_work() as work:
+        return _view(await work.get(Order, order_id))
 
 
 @router.post("/orders/{order_id}/lines")
-async def add_line(order_id: Id, body: Item, orders: Orders) -> OrderView:
-    return _view(await orders.add_line(AddLine(order_id=order_id, item=body.to_domain())))
+async def add_line(order_id: Id, body: Item, app: App) -> OrderView:
+    command = commands.AddLine(order_id=order_id, item=body.to_domain())
+    return _view(await app.execute(commands.add_line, command))
 
 
 @router.post("/orders/{order_id}/checkout")
-async def submit(order_id: Id, body: Destination, orders: Orders) -> OrderView:
-    return _view(await orders.submit(SubmitOrder(order_id=order_id, address=body.address)))
+async def submit(order_id: Id, body: Destination, app: App) -> OrderView:
+    command = commands.SubmitOrder(order_id=order_id, address=body.address)
+    return _view(await app.execute(commands.submit_order, command))
 
 
 @router.post("/orders/{order_id}/cancellation")
-async def cancel(order_id: Id, body: Cancellation, orders: Orders) -> OrderView:
-    return _view(await orders.cancel(CancelOrder(order_id=order_id, reason=body.reason)))
+async def cancel(order_id: Id, body: Cancellation, app: App) -> OrderView:
+    command = commands.CancelOrder(order_id=order_id, reason=body.reason)
+    return _view(await app.execute(commands.cancel_order, command))
 
 
 @router.delete("/customers/{customer_id}")
-async def close_account(customer_id: Id, orders: Orders) -> dict[str, int]:
-    return {"cancelled_orders": await orders.close_account(CloseAccount(customer_id=customer_id))}
+async def close_account(customer_id: Id, app: App) -> dict[str, int]:
+    return {"cancelled_orders": await app.execute(commands.close_account, customer_id)}
 
 
 @router.get("/customers/{customer_id}/orders")

@@ -4,7 +4,7 @@ from fastapi import APIRouter
 
 from examples.checkout.api.dependencies import App
 from examples.checkout.api.schemas import Id
-from examples.checkout.payments import Payment, PaymentStatus
+from examples.checkout.payments import PaymentStatus, record_payment
 
 router = APIRouter()
 
@@ -12,8 +12,4 @@ router = APIRouter()
 @router.post("/payments/{order_id}")
 async def receive_payment(order_id: Id, app: App) -> PaymentStatus:
     """Stand in for a payment provider's webhook, which is repeated until it succeeds."""
-    async with app.unit_of_work() as work:
-        payment = await work.get(Payment, order_id)
-        payment.receive()
-        await work.commit()
-    return payment.status
+    return await app.execute(record_payment, order_id)

@@ -5,7 +5,7 @@ from typing import Annotated, Self
 
 from pydantic import BaseModel, Field, StringConstraints
 
-from examples.checkout.orders.application import OrderSummary
+from examples.checkout.orders.application.order_list import OrderSummary
 from examples.checkout.orders.domain import Money, OrderedItem, OrderStatus
 
 Id = Annotated[str, StringConstraints(pattern=r"^[\w.-]+$", max_length=40)]

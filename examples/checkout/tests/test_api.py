@@ -70,6 +70,16 @@ def test_invalid_order_reports_every_error(client: TestClient, outbox: OutboxTes
     assert not outbox.committed()
 
 
+def test_invalid_line_is_not_added(client: TestClient, outbox: OutboxTester) -> None:
+    order = place(client)
+
+    response = client.post(f"/orders/{order}/lines", json=CUP | {"currency": "USD"})
+
+    assert error_types(response.json()) == ["shop.order.mixed-currencies"]
+    assert client.get(f"/orders/{order}").json()["total"] == "25.00 EUR"
+    assert [type(event) for event in outbox.committed()] == [OrderPlaced]
+
+
 def test_order_list_catches_up_after_an_outage(client: TestClient, outbox: OutboxTester) -> None:
     with outbox.outage():
         first, second, third = place(client), place(client), place(client)

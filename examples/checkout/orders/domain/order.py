@@ -1,6 +1,7 @@
 """The order aggregate.
 
-Each method checks the rules for its operation, changes the state and collects an event.
+Each method checks the rules for its operation, changes the state and collects an event. The
+invariants are checked at every commit.
 """
 
 import datetime as dt
@@ -20,9 +21,9 @@ from examples.checkout.orders.domain.order_events import (
 )
 from examples.checkout.orders.domain.order_line import OrderLine
 from examples.checkout.orders.domain.order_operations import OrderOperations
-from examples.checkout.orders.domain.order_rules import LINE_RULES, RULES_OF
+from examples.checkout.orders.domain.order_rules import MOST_PIECES, RULES_OF, OrderRules
 from examples.checkout.orders.domain.order_status import OrderStatus
-from pragmatic_ddd import AggregateRoot
+from pragmatic_ddd import AggregateRoot, check_invariants, invariant
 from pragmatic_ddd.domain import EntityOperation
 
 
@@ -34,9 +35,9 @@ class Order(AggregateRoot, name="shop.order", operations=OrderOperations):
 
     @classmethod
     def place(cls, order_id: str, customer_id: str, items: Sequence[OrderedItem]) -> Self:
-        lines = [OrderLine.of(item, number) for number, item in enumerate(items, start=1)]
-        LINE_RULES.check(lines).raise_if_broken()
+        lines = [OrderLine.of(item) for item in items]
         order = cls(id=order_id, customer_id=customer_id, lines=lines)
+        check_invariants(order)  # before the commit does, because only valid lines have a total
         order.record_operation(OrderOperations.PLACE)
         order.collect_event(
             OrderPlaced(
@@ -53,11 +54,26 @@ class Order(AggregateRoot, name="shop.order", operations=OrderOperations):
         first, *others = [line.total for line in self.lines]
         return sum(others, start=first)
 
+    @property
+    def pieces(self) -> int:
+        return sum(line.quantity for line in self.lines)
+
+    @invariant(OrderRules.NO_LINES)
+    def has_lines(self) -> bool:
+        return bool(self.lines)
+
+    @invariant(OrderRules.TOO_MANY_PIECES)
+    def is_within_limit(self) -> bool:
+        return self.pieces <= MOST_PIECES
+
+    @invariant(OrderRules.MIXED_CURRENCIES)
+    def has_one_currency(self) -> bool:
+        return len({line.unit_price.currency for line in self.lines}) <= 1
+
     def add_line(self, item: OrderedItem) -> None:
-        line = OrderLine.of(item, number=len(self.lines) + 1)
-        LINE_RULES.check([*self.lines, line]).raise_if_broken()
         self._begin(OrderOperations.ADD_LINE)
-        self.lines.append(line)
+        self.lines.append(OrderLine.of(item))
+        check_invariants(self)  # as in place()
         self.collect_event(OrderLineAdded(aggregate_id=self.id, item=item, total=self.total))
 
     def submit(self, address: str, pay_within: dt.timedelta) -> None:

@@ -1,13 +1,11 @@
-"""All business rules for orders. Search this file for the code shown in an error.
+"""The business rules for orders. Search this file for the code shown in an error.
 
-OrderRules    error codes and messages
-LINE_RULES    rules for the order lines; all broken rules are reported
+OrderRules    error codes and messages, including those of the order's invariants
 RULES_OF      preconditions for each operation; only the first broken rule is reported
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
-from examples.checkout.orders.domain.order_line import OrderLine
 from examples.checkout.orders.domain.order_operations import OrderOperations
 from examples.checkout.orders.domain.order_status import OrderStatus
 from pragmatic_ddd.domain import (
@@ -24,11 +22,10 @@ MOST_PIECES = 100
 class OrderRules(BrokenRuleRegistry):
     NO_LINES = MessageCode("shop.order.no-lines", "an order must have at least one line")
     TOO_MANY_PIECES = MessageCode(
-        "shop.order.too-many-pieces", "an order may have at most {limit} units, got {pieces}"
+        "shop.order.too-many-pieces",
+        f"an order may have at most {MOST_PIECES} units, got {{pieces}}",
     )
-    MIXED_CURRENCIES = MessageCode(
-        "shop.order.mixed-currencies", "an order must use one currency, got {currencies}"
-    )
+    MIXED_CURRENCIES = MessageCode("shop.order.mixed-currencies", "an order must use one currency")
     ALREADY_SUBMITTED = MessageCode(
         "shop.order.already-submitted", "the order is already submitted"
     )
@@ -38,28 +35,6 @@ class OrderRules(BrokenRuleRegistry):
         "shop.order.already-cancelled", "a cancelled order cannot be changed"
     )
 
-
-def _pieces(lines: Sequence[OrderLine]) -> int:
-    return sum(line.quantity for line in lines)
-
-
-def _currencies(lines: Sequence[OrderLine]) -> list[str]:
-    return sorted({line.unit_price.currency for line in lines})
-
-
-LINE_RULES = EntityRule[Sequence[OrderLine]](
-    RuleItem(OrderRules.NO_LINES, lambda lines: len(lines) > 0),
-    RuleItem(
-        OrderRules.TOO_MANY_PIECES,
-        lambda lines: _pieces(lines) <= MOST_PIECES,
-        parameters=lambda lines: {"limit": MOST_PIECES, "pieces": _pieces(lines)},
-    ),
-    RuleItem(
-        OrderRules.MIXED_CURRENCIES,
-        lambda lines: len(_currencies(lines)) <= 1,
-        parameters=lambda lines: {"currencies": " and ".join(_currencies(lines))},
-    ),
-)
 
 _NOT_SHIPPED = RuleItem[OrderStatus](
     OrderRules.ALREADY_SHIPPED, lambda status: status is not OrderStatus.SHIPPED

@@ -1,15 +1,13 @@
 """The order repository, on the application's async unit of work."""
 
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import AsyncEngine
 
-from examples.checkout.orders.domain import IOrderRepository, Order, OrderStatus
+from examples.checkout.orders.domain import Order, OrderStatus
 from examples.checkout.orders.infrastructure.tables import shop_order
-from pragmatic_ddd_app import Application, AsyncUnitOfWork
+from pragmatic_ddd_app import AsyncUnitOfWork
 
 
 @attrs.frozen
@@ -28,11 +26,3 @@ class SqlAlchemyOrderRepository:
         orders = sa.select(Order).where(column.customer_id == customer_id, is_open)
         # Ids are UUIDv7, which sort by creation time.
         return (await self.work.session.scalars(orders.order_by(column.id))).all()
-
-
-@asynccontextmanager
-async def transaction(app: Application[AsyncEngine]) -> AsyncGenerator[IOrderRepository]:
-    """Commit the block's changes to orders together with their events, unless it raises."""
-    async with app.unit_of_work() as work:
-        yield SqlAlchemyOrderRepository(work)
-        await work.commit()

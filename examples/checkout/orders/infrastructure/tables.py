@@ -7,7 +7,7 @@ from examples.checkout.orders.domain import Money, OrderStatus
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import EnumValueType, ValueObjectType
 
-# Money uses one column. To sum amounts in SQL, use two with `sqlalchemy.orm.composite`.
+# Money uses one column. To sum amounts in SQL, use unit_price_amount and unit_price_currency.
 _MONEY = ValueObjectType(ValueCodecs().codec(Money))
 _STATUS = EnumValueType(OrderStatus)
 
@@ -25,7 +25,7 @@ shop_order_line = sa.Table(
     metadata,
     sa.Column("id", sa.String(40), primary_key=True),
     sa.Column("order_id", sa.ForeignKey(shop_order.c.id), nullable=False, index=True),
-    sa.Column("number", sa.Integer, nullable=False),
+    sa.Column("number", sa.Integer, nullable=False, key="position"),  # the order of the list
     sa.Column("sku", sa.String(40), nullable=False),
     sa.Column("quantity", sa.Integer, nullable=False),
     sa.Column("unit_price", _MONEY, nullable=False),

@@ -98,7 +98,7 @@ def _deliveries(connection: sa.Connection, committed: set[str]) -> dict[str, int
 
 def _orders(connection: sa.Connection, events: Sequence[sa.Row]) -> dict[str, int]:
     skus, histories = collections.defaultdict(list), collections.defaultdict(list)
-    for line in connection.execute(sa.select(shop_order_line).order_by(shop_order_line.c.number)):
+    for line in connection.execute(sa.select(shop_order_line).order_by(shop_order_line.c.position)):
         skus[line.order_id].append(line.sku)
     for event in events:
         histories[event.aggregate_id].append(event)
