@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import attrs
-from sqlalchemy import Column, Connection, event
+from sqlalchemy import Column, Connection, event, select
 from sqlalchemy.orm import (
     ColumnProperty,
     LoaderCallableStatus,
@@ -17,11 +17,14 @@ from sqlalchemy.orm import (
     attributes,
     object_session,
 )
+from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.domain import AggregateRoot, Saga
 from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.session.children import forget_mappings
+from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
+from pragmatic_ddd_sqlalchemy.session.children import forget_mappings, has_children
 from pragmatic_ddd_sqlalchemy.session.savepoints import State, Write
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
 
@@ -165,11 +168,34 @@ def _after_insert(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
             work.attachment.writer.note_start(connection, aggregate)
 
 
-def _before_update(mapper: AnyMapper, _: Connection, aggregate: AggregateRoot) -> None:
+def _before_update(mapper: AnyMapper, connection: Connection, aggregate: AggregateRoot) -> None:
     state: State = attributes.instance_state(aggregate)
     work = _work_of(state)
     if work is not None:
         work.versions_to_update[state] = _committed_version(mapper, state)
+        if work.has_invariants and has_invariants(aggregate) and has_children(mapper):
+            _check_snapshot_is_current(connection, work, state)
+
+
+def _check_snapshot_is_current(connection: Connection, work: SessionWork, state: State) -> None:
+    """Reject the first write of a root that is newer than the children that MySQL would return.
+
+    ``FOR UPDATE`` reads the latest row, so the version check passes, while the children still come
+    from the transaction's snapshot. Locking them too would lock gaps, and cause deadlocks.
+    """
+    loaded = work.versions_to_update[state]
+    is_locked = work.stack is not None and work.stack.write_of(state) is not None
+    column = state.mapper.version_id_col
+    if connection.dialect.name not in MYSQL or is_locked or loaded is None or column is None:
+        return
+    key = zip(state.mapper.primary_key, state.identity or (), strict=True)
+    query = select(column).select_from(state.mapper.persist_selectable)
+    visible = connection.scalar(query.where(*(part == value for part, value in key)))
+    if visible != loaded:
+        raise StaleDataError(
+            f"{state.class_.__name__} {state.identity} was loaded with version {loaded}, but this "
+            f"transaction reads version {visible}: roll back and retry"
+        )
 
 
 def _after_update(mapper: AnyMapper, connection: Connection, aggregate: AggregateRoot) -> None:
