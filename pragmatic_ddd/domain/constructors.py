@@ -46,8 +46,10 @@ def define_entity(cls: type, *, init: bool | None) -> None:
     convert_dataclass_fields(cls)
     options: dict[str, Any] = {} if init is None else {"init": init}
     attrs.define(slots=False, eq=False, kw_only=True, field_transformer=_adapt, **options)(cls)
-    if inherited is not None and not init and (init is False or not declared):
-        custom = custom or inherited.custom
+    if inherited is not None and not init:
+        needs_own = bool(declared) or _extends_construction(cls, inherited.owner)
+        if init is False or not needs_own:
+            custom = custom or inherited.custom
     if "__init__" not in vars(cls) and custom is None:
         return
     placeholders = dict(_placeholders(cls, declared))
@@ -146,6 +148,14 @@ class _CompletedOnUse:
     def __call__(self, /, *args: object, **kwargs: object) -> None:
         """Serve a class decorator that has taken this object from ``vars(cls)``."""
         self.constructor.complete()(*args, **kwargs)
+
+
+def _extends_construction(cls: type[Any], base: type[Any]) -> bool:
+    """Return whether a class has fields or hooks of attrs that its base's constructor omits."""
+    return attrs.fields_dict(cls).keys() != attrs.fields_dict(base).keys() or any(
+        getattr(cls, hook, None) is not getattr(base, hook, None)
+        for hook in ("__attrs_pre_init__", "__attrs_post_init__")
+    )
 
 
 def _install(constructor: _Constructor) -> None:

@@ -166,3 +166,22 @@ def test_an_application_service_keeps_its_dependencies():
     for service in (Plain, Frozen, Data):
         assert service(commands, (3,)).prices == (3,)
     assert len({Plain(commands, ()), Plain(commands, ())}) == 1
+
+
+def test_a_subclass_with_a_mixin_or_a_hook_keeps_its_generated_constructor():
+    class Order(AggregateRoot):
+        def __init__(self, **fields):
+            self.__attrs_init__(**fields)
+
+    class Tagged(Entity):
+        tag: str = ""
+
+    class TaggedOrder(Order, Tagged):
+        pass
+
+    class CheckedOrder(Order):
+        def __attrs_post_init__(self):
+            self.is_checked = True
+
+    assert TaggedOrder(id=1, tag="gift").tag == "gift"
+    assert CheckedOrder(id=1).is_checked
