@@ -12,18 +12,21 @@ import enum
 import functools
 import itertools
 import operator
+import threading
 import types
 from collections import OrderedDict, deque
 from collections.abc import Collection
 from typing import Any
 
 from pragmatic_ddd.domain.aggregate import AggregateRoot, pending_state
+from pragmatic_ddd.domain.entity import Entity
 from pragmatic_ddd.domain.model import ORM_STATE, has_attrs_fields, is_pydantic_model
 from pragmatic_ddd.domain.transient import transient_names
 
 # Any, throughout this module: the objects are the application's, or SQLAlchemy's.
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _CONTAINERS = (list, OrderedDict, dict, set, deque, bytearray)
+_LOCKS = frozenset({type(threading.Lock()), type(threading.RLock()), threading.Condition})
 _INTERNAL = "_sa_"  # the prefix of SQLAlchemy's attributes, and of ours
 _ABSENT = object()
 
@@ -31,8 +34,9 @@ _ABSENT = object()
 class Checkpoint:
     """The fields, children, value objects and pending events of an aggregate at one moment.
 
-    Other aggregates, the objects of other libraries and objects in transient fields, which may be
-    shared services, are referenced but not restored.
+    Other aggregates and services are referenced but not restored, because they are shared: a
+    restored id generator would repeat its ids. "Refused commands" in
+    ``docs/reference/aggregate-state.md`` lists what counts as a service.
     """
 
     def __init__(self, aggregate: AggregateRoot) -> None:
@@ -118,12 +122,16 @@ class _Object:
         self._instance = instance
         self._fields = _fields_of(instance)
         self._nested = {
-            name: value for name, value in self._fields.items() if type(value) not in _SCALARS
+            name: value
+            for name, value in self._fields.items()
+            if type(value) not in _SCALARS and not _is_service_field(instance, name, value)
         }
+        self.transient_collections: list[_Container] = []  # restored, unlike their items
         if self._nested and hasattr(type(instance), "__transient__"):
             for name in transient_names(type(instance)):
-                if not isinstance(self._nested.get(name), _CONTAINERS):
-                    self._nested.pop(name, None)
+                value = self._nested.pop(name, None)
+                if isinstance(value, _CONTAINERS):
+                    self.transient_collections.append(_Container(value))
         self.values: Collection[Any] = self._nested.values()
 
     def has_changed(self) -> bool:
@@ -247,9 +255,10 @@ def _part_for(instance: object) -> _Object:
 
 
 def _parts_of(aggregate: AggregateRoot) -> list[_Container | _Object]:
-    parts: list[_Container | _Object] = [_part_for(aggregate)]
+    root = _part_for(aggregate)
+    parts: list[_Container | _Object] = [root, *root.transient_collections]
     seen: set[int] = set()
-    queue = list(parts[0].values)
+    queue = list(root.values)
     root_type: type = type(aggregate)
     while queue:
         value = queue.pop()
@@ -258,14 +267,29 @@ def _parts_of(aggregate: AggregateRoot) -> list[_Container | _Object]:
             continue
         seen.add(id(value))
         if _is_model_class(kind, root_type):
-            parts.append(_part_for(value))
-            queue.extend(parts[-1].values)
+            part = _part_for(value)
+            if _is_entity_class(kind) or _LOCKS.isdisjoint(map(type, part.values)):
+                parts += [part, *part.transient_collections]
+                queue.extend(part.values)
         elif isinstance(value, _CONTAINERS):
             parts.append(_Container(value))
             queue.extend(parts[-1].values)
         elif isinstance(value, tuple | frozenset):
             queue.extend(value)
     return parts
+
+
+def _is_entity_class(kind: type) -> bool:
+    return issubclass(kind, Entity) or hasattr(kind, "__mapper__")
+
+
+def _is_service_field(owner: object, name: str, value: object) -> bool:
+    """Return whether an unmapped field of an entity holds neither an entity nor a value."""
+    kind = type(value)
+    if kind.__eq__ is not object.__eq__ or _is_entity_class(kind):
+        return False
+    state = getattr(owner, "__dict__", {}).get(ORM_STATE)
+    return isinstance(owner, Entity) if state is None else name not in state.mapper.attrs
 
 
 @functools.lru_cache(maxsize=1000)

@@ -236,3 +236,23 @@ def test_async_code_gets_the_whole_aggregate(app):
         check_whole(await AsyncCommandExecutor(async_app.unit_of_work).execute(load))
 
     asyncio.run(main())
+
+
+class AddingFirst(Repository):
+    def save(self, aggregate):
+        self.session.add(aggregate)
+        aggregate.trigger_data_sync_hook()
+        self.session.flush()
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+@pytest.mark.parametrize("kind", [None, Repository, AddingFirst])
+def test_a_uniqueness_rule_does_not_find_its_own_aggregate_after_the_hook(app, kind, is_joined):
+    with app.unit_of_work() as work:
+        is_first = RuleItem(HEAVY, lambda _: work.session.scalar(sa.select(Crate.id)) is None)
+        repository = kind and kind(Crate, work.session)
+        submit = commands_in(work).execute if is_joined else work.register
+        submit(new_crate(), rule=EntityRule(is_first), repository=repository)
+        work.commit()
+
+    check_stored(app, [1, 2])

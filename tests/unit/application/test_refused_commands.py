@@ -2,6 +2,7 @@
 
 import dataclasses
 import pickle
+import threading
 
 import attrs
 import pytest
@@ -140,3 +141,39 @@ def test_an_aggregate_that_release_0_5_has_pickled_still_collects(monkeypatch):
     )
 
     assert len(pickle.loads(pickle.dumps(tank)).fill(2).triggered_events) == 2
+
+
+class Numbers:
+    last = 0
+
+
+@dataclasses.dataclass
+class LockedNumbers:
+    last: int = 0
+    lock: object = dataclasses.field(default_factory=threading.RLock)
+
+
+@pytest.mark.parametrize(
+    ("kind", "field", "is_in_list", "is_restored"),
+    [
+        (Numbers, "numbers", False, False),
+        (LockedNumbers, "numbers", False, False),
+        (LockedNumbers, "numbers", True, False),
+        (Numbers, "service", True, False),
+        (Numbers, "children", True, True),
+    ],
+)
+def test_a_refusal_restores_children_but_not_services(
+    new_work, kind, field, is_in_list, is_restored
+):
+    numbers = kind()
+    tank = Tank(id="t").fill(50)
+    setattr(tank, field, [numbers] if is_in_list else numbers)
+
+    def take_number(_tank):
+        numbers.last += 1
+
+    with pytest.raises(BrokenRuleAggregateError):
+        CommandExecutor(new_work).execute(tank, take_number, rule=FITS)
+
+    assert numbers.last == (0 if is_restored else 1)
