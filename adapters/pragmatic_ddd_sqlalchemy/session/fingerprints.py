@@ -7,6 +7,7 @@ A fingerprint is a pickle. That is much faster than a deep copy, works for class
 import contextlib
 import datetime as dt
 import enum
+import functools
 import io
 import numbers
 import pickle
@@ -53,6 +54,26 @@ def compare(value: object, before: bytes | None) -> Comparison:
         return Comparison.SAME
     # Equal values can have different pickles: a cached property was read, or a set was reordered.
     with contextlib.suppress(Exception):  # unpickling and == run the code of the value's class
-        if state_of(pickle.loads(before)) == state_of(value):  # noqa: S301  # from fingerprint()
+        earlier = pickle.loads(before)  # noqa: S301  # from fingerprint()
+        if _by_value(state_of(earlier)) == _by_value(state_of(value)):
             return Comparison.UNKNOWN
     return Comparison.CHANGED
+
+
+def _by_value(state: object) -> object:
+    """In a result of ``state_of``, replace each object without ``__eq__`` by its attributes."""
+    if isinstance(state, list | tuple):
+        return list(map(_by_value, state))
+    if isinstance(state, dict):
+        return {key: _by_value(item) for key, item in state.items()}
+    kind = type(state)
+    if kind.__eq__ is not object.__eq__ or callable(state) or isinstance(state, IMMUTABLE):
+        return state
+    fields = state.__getstate__()
+    if not isinstance(fields, dict):
+        return state
+    return {
+        name: _by_value(state_of(field))
+        for name, field in fields.items()
+        if not isinstance(getattr(kind, name, None), functools.cached_property)
+    }

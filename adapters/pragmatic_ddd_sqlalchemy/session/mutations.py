@@ -11,6 +11,7 @@ are compared before a commit or a savepoint, and before their values are discard
 
 import contextlib
 import functools
+import gc
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -34,6 +35,7 @@ from pragmatic_ddd_sqlalchemy.session.snapshots import (
 )
 
 _MAX_COMPARED_AT_EVERY_FLUSH = 50
+_HOLDS_PER_COLLECTION = 20_000  # comparing that many objects takes about as long as gc.collect()
 
 _Unknown = dict[State, list[str]]  # the columns that cannot be compared
 
@@ -54,6 +56,8 @@ class MutationTracker:
     is_behind: bool = False
     is_flushing: bool = False
     _is_released: bool = False
+    _holds_since_collection: int = 0
+    _collection_backoff: int = 1
     _repositories: list[Mapper[Any]] = attrs.field(factory=list)
     # The values keep the objects alive during a transaction, because the identity map is weak.
     _objects: dict[State, object] = attrs.field(factory=dict)
@@ -156,6 +160,7 @@ class MutationTracker:
         """Keep the objects of earlier transactions alive, because a query may return them again."""
         if self._is_released:
             self._is_released = False
+            self._free_cycles()
             self._objects = {state: state.obj() for state in self._objects}
 
     def end_transaction(self) -> None:
@@ -166,7 +171,24 @@ class MutationTracker:
         self._with_new_events.clear()
         self.is_behind = False
 
+    def _free_cycles(self) -> None:
+        """Occasionally free the released objects that only refer to each other, as by a backref.
+
+        The garbage collector rarely runs in the moment between two transactions. Without this, a
+        long session would keep every aggregate, and compare it at every commit.
+        """
+        self._holds_since_collection += len(self._objects)
+        if self._holds_since_collection < _HOLDS_PER_COLLECTION * self._collection_backoff:
+            return
+        self._holds_since_collection = 0
+        gc.collect()
+        alive = sum(state.obj() is not None for state in self._objects)
+        was_useful = alive < len(self._objects) / 2
+        self._collection_backoff = 1 if was_useful else self._collection_backoff * 2
+
     def _tracked(self) -> list[State]:
+        if object in self.classes:  # the aggregates with events have no further parts
+            return list(self._objects)
         return list(dict.fromkeys([*self._objects, *self._tracked_parts(self._with_events)]))
 
     def _tracked_parts(self, owners: Iterable[State]) -> list[State]:

@@ -48,6 +48,17 @@ class Label:
     words: list[str]
 
 
+class Lid:
+    """Has no ``__eq__``."""
+
+    def __init__(self):
+        self.widths = [1]
+
+    @functools.cached_property
+    def area(self):
+        return sum(self.widths)
+
+
 class Counter:
     """Cannot be pickled or compared."""
 
@@ -491,3 +502,29 @@ def test_subclasses_and_collections_that_are_never_loaded(app, session, lazy):
     jar.weight.grams += 1
     session.commit()
     assert (jar.marks, jar.weight) == ([1], Weight(2))
+
+
+@pytest.mark.parametrize(("added", "version"), [([], 1), ([2], 2)])
+def test_reading_a_cached_property_of_a_plain_class_is_not_a_change(app, work, added, version):
+    with app.session() as session, session.begin():
+        session.add(a_crate("new", lid={"spare": [Lid()]}))
+    [lid] = work.get(Crate, "new").lid["spare"]
+    assert lid.area == 1
+    lid.widths += added
+    work.commit()
+    assert stored(app, "new").version == version
+
+
+def test_a_long_session_frees_the_aggregates_of_earlier_transactions(app, session, monkeypatch):
+    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.session.mutations._HOLDS_PER_COLLECTION", 100)
+    session.expire_on_commit = False
+    crates = Repository(Crate, session)
+    kept = crates.find_by_id("c")
+    for number in range(15):
+        crates.save(a_crate(str(number)))  # the backref of its bottle makes a reference cycle
+        gc.collect(1)  # as in a long transaction
+        session.commit()
+    assert len(session.identity_map) < 15
+    kept.tags.append("a")
+    session.commit()
+    assert stored(app).tags == ["a"]
