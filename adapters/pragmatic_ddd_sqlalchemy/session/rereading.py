@@ -34,8 +34,9 @@ _StoredChild = tuple[object, Mapping[str, object]]  # the session's instance, an
 def note_written_columns(session: Session, stack: FrameStack) -> None:
     """Record what a flush has written, so that a value that was rounded does not look stale."""
     for instance in (*session.new, *session.dirty):
-        state: State = attributes.instance_state(instance)
-        if is_under_invariants(state.class_):
+        cls: type = type(instance)
+        if is_under_invariants(cls):
+            state: State = attributes.instance_state(instance)
             names = state.dict if state.key is None else state.committed_state
             stack.written_columns.setdefault(state, set()).update(names)
 

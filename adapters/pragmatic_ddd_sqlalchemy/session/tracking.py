@@ -117,7 +117,8 @@ class SessionWork:
 
     def adopt(self, session: Session) -> None:
         """Observe the aggregates that were in the session before it had an outbox."""
-        for cls in filter(is_under_invariants, {type(instance) for instance in session}):
+        classes: set[type] = {type(instance) for instance in session}
+        for cls in filter(is_under_invariants, classes):
             self.enforce_invariants(session, cls)
         for one in list(session):
             if isinstance(one, AggregateRoot):

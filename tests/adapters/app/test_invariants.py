@@ -1,6 +1,7 @@
 """An invariant holds at every commit that changes the root or a child."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import sqlalchemy as sa
@@ -273,6 +274,18 @@ def test_transactions_that_change_different_children_conflict(app):
         with pytest.raises((StaleDataError, sa.exc.OperationalError)):
             session.commit()
     assert stored(app) == (8, [6, 2], 0)
+
+
+def test_of_two_concurrent_commands_on_different_children_one_is_refused(app):
+    def add_weight(parcel_id: int, session: orm.Session) -> None:
+        session.get(Parcel, parcel_id).weight += 4
+
+    with ThreadPoolExecutor() as pool:
+        futures = [pool.submit(app.execute, add_weight, parcel_id) for parcel_id in (-1, -2)]
+
+    [error] = [future.exception() for future in futures if future.exception()]
+    assert isinstance(error, BrokenRuleAggregateError)
+    assert stored(app) in [(8, [6, 2], 0), (8, [2, 6], 0)]
 
 
 @pytest.mark.parametrize("with_for_update", [None, True])
