@@ -15,15 +15,20 @@ import typer
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 import pragmatic_ddd_sqlalchemy
+from pragmatic_ddd.application.app_lifespan import AsyncLifespan, needs_loop
 from pragmatic_ddd.application.arguments import check_non_blank
 from pragmatic_ddd.application.configuration.urls import without_credentials
 from pragmatic_ddd.application.log_lines import describe_error
+from pragmatic_ddd.application.main_loop import run_main
 from pragmatic_ddd.application.outbox.relay.service import RelayService
+from pragmatic_ddd.application.signals import ChildSignalReset
 from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError, OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.registry.selection import Selection
+from pragmatic_ddd_app.runtime.health import health_server
+from pragmatic_ddd_app.runtime.lifecycle import run_until_signal
 from pragmatic_ddd_cli import (
     cdc,
     dead_letters,
@@ -41,6 +46,7 @@ from pragmatic_ddd_cli.advice import with_command_line_fix, with_target
 from pragmatic_ddd_cli.changes import Advance, BulkChange, Cutoff
 from pragmatic_ddd_cli.console import console
 from pragmatic_ddd_cli.doctor import doctor
+from pragmatic_ddd_cli.loading import application_in, application_of, call_factory, command_scope
 from pragmatic_ddd_cli.options import parse_time
 from pragmatic_ddd_cli.targets import (
     APP_VARIABLE,
@@ -48,7 +54,6 @@ from pragmatic_ddd_cli.targets import (
     Target,
     check_sqlite_file,
     default_tables,
-    load_application,
     opened,
 )
 from pragmatic_ddd_cli.terminal import (
@@ -123,7 +128,10 @@ def execute(arguments: Sequence[str]) -> int:
         if arguments and arguments[0].startswith("-") and arguments[0] not in ("-h", "--help"):
             example = "as in `pragmatic-ddd status --app shop.app:app` (see --help)"
             raise CommandError(f"options follow the command, {example}", USAGE_ERROR)  # noqa: TRY301
-        code = command.main(list(arguments) or ["--help"], "pragmatic-ddd", standalone_mode=False)
+        with command_scope():
+            code = command.main(
+                list(arguments) or ["--help"], "pragmatic-ddd", standalone_mode=False
+            )
         sys.stdout.flush()
     except BrokenPipeError:  # as in `| head`; keep the flush at exit from failing too
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -178,12 +186,25 @@ def run(
         raise CommandError(
             "--once runs only the relay: omit --subscriber and --except-subscriber", USAGE_ERROR
         )
-    application = load_application(name)
+    roles = "relay,consume" if roles is None else roles
+
+    async def run_in(lifespan: AsyncLifespan) -> None:
+        async with application_in(name, lifespan) as application:
+            check_sqlite_file(application.store.engine)
+            set_up_logging(log_level)
+            with health_server(health_host, health_port, application.health_response) as serve:
+                await run_until_signal(application.lifespan(roles=roles, **selection), serve)
+
+    result = call_factory(name)
+    if needs_loop(result) and not once:  # Application.run would start a second loop
+        with ChildSignalReset():
+            run_main(run_in(result))
+        return SUCCESS
+    application = application_of(name, result)
     check_sqlite_file(application.store.engine)
     set_up_logging(log_level)
     if once:
         return RelayService(application=application.relay_application()).run_once()
-    roles = "relay,consume" if roles is None else roles
     application.run(roles=roles, health_port=health_port, health_host=health_host, **selection)
     return SUCCESS
 

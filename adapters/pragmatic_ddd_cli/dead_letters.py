@@ -15,7 +15,8 @@ from pragmatic_ddd_app import ConsumerDeadLetters
 from pragmatic_ddd_app.dead_letters import matches
 from pragmatic_ddd_cli import known_names, options, views
 from pragmatic_ddd_cli.changes import BulkChange, Cutoff, check_selection, report_ignored
-from pragmatic_ddd_cli.targets import APP_VARIABLE, Target, check_sqlite_file, load_application
+from pragmatic_ddd_cli.loading import load_application
+from pragmatic_ddd_cli.targets import APP_VARIABLE, Target, check_sqlite_file
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_json, print_remark
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 

@@ -21,7 +21,7 @@ App = Annotated[
     typer.Option(
         "--app",
         metavar="MODULE:NAME",
-        help=f"An Application, or a function that returns one. Default: ${APP_VARIABLE}.",
+        help=f"An Application, or a function that returns or yields one. Default: ${APP_VARIABLE}.",
     ),
 ]
 Database = Annotated[

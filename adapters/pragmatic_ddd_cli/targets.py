@@ -4,8 +4,6 @@ import contextlib
 import functools
 import os
 import re
-import sys
-import traceback
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -16,17 +14,15 @@ import sqlalchemy as sa
 from sqlalchemy.exc import ArgumentError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from pragmatic_ddd.application.app_loading import import_application
-from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.configuration.urls import (
     ENCODE_AMPERSAND,
     describe_missing_scheme,
     options_after_password,
     without_text_options,
 )
-from pragmatic_ddd.application.log_lines import describe_error
-from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_app import Application
+from pragmatic_ddd_cli.loading import load_application
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_remark
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
@@ -208,26 +204,6 @@ def required_application(option: str | None, command: str) -> Application[Any]:
     return load_application(name)
 
 
-def load_application(text: str) -> Application[Any]:
-    """Import ``module:name``, which is an ``Application`` or a factory without arguments.
-
-    Raises:
-        CommandError: It is neither, or the application's code raised an exception.
-    """
-    if (directory := str(Path.cwd())) not in sys.path:
-        sys.path.insert(0, directory)
-    try:
-        with contextlib.redirect_stdout(sys.stderr):  # standard output is for the result
-            app = import_application(text)
-    except ConfigurationError as error:
-        problem = describe_error(error) + _location(error.__cause__ or error)
-        raise CommandError(problem, USAGE_ERROR) from error
-    if not isinstance(app, Application):
-        problem = f"--app {text}: the factory must return an Application, got {safe_repr(app)}"
-        raise CommandError(problem, USAGE_ERROR)
-    return app
-
-
 def check_sqlite_file(engine: sa.Engine) -> None:
     """Raise ``CommandError`` if connecting would create a SQLite file."""
     if engine.dialect.name != "sqlite" or is_in_memory(engine):
@@ -240,15 +216,6 @@ def check_sqlite_file(engine: sa.Engine) -> None:
             f"SQLite file {Path(name).absolute()} does not exist: check the path, or create it "
             "with your migrations or `pragmatic-ddd schema --create`"
         )
-
-
-def _location(error: BaseException) -> str:
-    """Name the innermost line in the current directory that led to an error."""
-    for frame in reversed(traceback.extract_tb(error.__traceback__)):
-        path = Path(frame.filename)
-        if path.is_relative_to(Path.cwd()) and "site-packages" not in path.parts:
-            return f" ({path.relative_to(Path.cwd())}, line {frame.lineno})"
-    return ""
 
 
 def _engine(text: str) -> sa.Engine:

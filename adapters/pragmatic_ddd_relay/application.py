@@ -26,7 +26,11 @@ def load_application(text: str) -> RelayApplication:
             is missing, raises or returns the wrong type. If the module or the factory raised an
             exception, it is the ``__cause__``.
     """
-    result = import_application(text)
+    return relay_of(text, import_application(text))
+
+
+def relay_of(text: str, result: object) -> RelayApplication:
+    """Return the relay of what ``--app`` has provided, or raise ``ConfigurationError``."""
     if create := getattr(result, RELAY_METHOD, None):
         result = call_user_code(text, create)
     if isinstance(result, OutboxRelay):

@@ -24,13 +24,15 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 
+from pragmatic_ddd.application.app_lifespan import entered
+from pragmatic_ddd.application.app_loading import import_application
 from pragmatic_ddd.application.configuration.urls import without_credentials
 from pragmatic_ddd.application.log_lines import OneLineFormatter, describe_error
 from pragmatic_ddd.application.outbox.relay.service import FAILURE, SUCCESS, RelayService
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IOutboxOperations
 from pragmatic_ddd_relay import commands
-from pragmatic_ddd_relay.application import load_application
+from pragmatic_ddd_relay.application import relay_of
 from pragmatic_ddd_relay.commands import CommandOutput
 
 USAGE_ERROR = 2
@@ -48,15 +50,17 @@ def main(arguments: Sequence[str]) -> int:
     """
     options = _parsed(arguments)
     _set_up_logging(options.log_level)
-    try:
-        application = load_application(options.app)
-    except ConfigurationError as error:
-        _print_load_error(error)
-        return USAGE_ERROR
-    if options.command:
-        return _run_command(options.command, application.relay.store, options)
-    service = RelayService(application=application)
-    return service.run_once() if options.once else service.run()
+    with contextlib.ExitStack() as stack:
+        try:
+            provided = stack.enter_context(entered(options.app, import_application(options.app)))
+            application = relay_of(options.app, provided)
+        except ConfigurationError as error:
+            _print_load_error(error)
+            return USAGE_ERROR
+        if options.command:
+            return _run_command(options.command, application.relay.store, options)
+        service = RelayService(application=application)
+        return service.run_once() if options.once else service.run()
 
 
 def _run_command(command: _Command, outbox: IOutboxOperations, options: argparse.Namespace) -> int:

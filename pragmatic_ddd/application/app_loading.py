@@ -2,7 +2,7 @@
 
 import contextlib
 import importlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from operator import attrgetter
 from pathlib import Path
 
@@ -43,6 +43,8 @@ def import_application(text: str) -> object:
         raise app_error(text, f"{module} has no attribute {name}")
     if takes_arguments(getattr(found, RELAY_METHOD, None), 0):  # a subclass is a factory instead
         return found
+    if isinstance(found, contextlib.ContextDecorator | contextlib.AsyncContextDecorator):
+        return found  # a lifespan whose function has already been called
     # A decorator may supply the arguments in the signature.
     if not callable(found) or not (takes_arguments(found, 0) or hasattr(found, "__wrapped__")):
         reason = f"{name} must be an Application, or a function without arguments that creates one"
@@ -54,8 +56,15 @@ def call_user_code(
     text: str, function: Callable[[], object], failure: str = "the factory raised"
 ) -> object:
     """Call the user's code for ``--app``, and report its failure as a ``ConfigurationError``."""
-    try:
+    with user_code(text, failure):
         return function()
+
+
+@contextlib.contextmanager
+def user_code(text: str, failure: str) -> Iterator[None]:
+    """Like ``call_user_code``, for a block."""
+    try:
+        yield
     except PragmaticError as error:
         raise app_error(text, describe_error(error)) from error
     except (Exception, SystemExit) as error:  # noqa: BLE001  # raised again, with its cause

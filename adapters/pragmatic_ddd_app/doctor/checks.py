@@ -204,26 +204,35 @@ class ApplicationChecks:
     def _subscribers(self) -> Iterator[Problem]:
         if self.consumers and offers(self.manager, IDiagnosesConsumer):
             yield from self.manager.diagnose_consumer()
-        yield from self.subscriptions.format_problems(self.roles)
-        yield from java_warnings(self.messaging.formats, self.consumers)
-        yield from self.subscriptions.saga_warnings(self.roles)
-        yield from dependency_warnings(self.consumers, self.subscriptions.declared)
-        if (durable := self.subscriptions.durable) is None:
-            yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
-        else:
-            yield from broadcast_warnings(self.consumers)
-            yield from self._pool_problems(durable.tables.deliveries)
+        for problem in self._handler_problems():
+            # A worker takes the consume role from its command line, but may have other settings.
+            yield problem if self.consumers else attrs.evolve(problem, severity=Severity.WARNING)
         yield from inbox_problems(self.subscriptions.inbox_uses(self.roles), self.database)
         if (jobs := self.subscriptions.jobs) is not None:
             yield from jobs.warnings(asks_broker=self._asks_broker)
-        yield from self._shared_services()
         yield from self._read_models()
+
+    def _handler_problems(self) -> Iterator[Problem]:
+        """Check every declared handler, whatever the roles."""
+        subscriptions = self.subscriptions
+        declared = subscriptions.declared
+        roles = {*self.roles, "consume"} if declared else self.roles
+        yield from subscriptions.format_problems(roles)
+        yield from java_warnings(self.messaging.formats, declared)
+        yield from subscriptions.saga_warnings(roles)
+        yield from subscriptions.read_model_warnings(roles)
+        yield from dependency_warnings(declared, declared)
+        if subscriptions.durable is None:
+            yield from delay_problems(declared, self.manager, self.wiring.settings)
+        else:
+            yield from broadcast_warnings(declared)
+        yield from self._start_problems()
+        yield from self._shared_services()  # after the previous check has created the services
 
     def _read_models(self) -> Iterator[Problem]:
         models = list(self.subscriptions.read_models().values()) if self.consumers else []
         if not models:
             return
-        yield from self.subscriptions.read_model_warnings(self.roles)
         for model in models:
             if missing := self.database.read(model.missing_columns):
                 problem = f"the database lacks {', '.join(missing)} of read model {model.name}"
@@ -237,12 +246,8 @@ class ApplicationChecks:
 
     def _shared_services(self) -> list[Problem]:
         context = self.subscriptions.context
-        if context.container is None or not self.consumers:
+        if context.container is None:
             return []
-        if self.subscriptions.durable is None:  # otherwise, the pool check has created the services
-            for subscription in self.consumers:
-                with contextlib.suppress(PragmaticError):  # one may be registered at the start
-                    context.stages(subscription, is_durable=False)
         check = SingletonCheck.of(context.container)
         singleton = SINGLETON_PROBLEM
         rejected = sorted(
@@ -253,21 +258,31 @@ class ApplicationChecks:
             *sorted(check.warnings, key=lambda shared: shared.problem),
         ]
 
-    def _pool_problems(self, deliveries: sa.Table) -> Iterator[Problem]:
-        handlers = DurableHandlers(
-            context=self.subscriptions.context,
-            engine=self.wiring.engine,
-            table=deliveries,
-            complete=lambda *_: None,
-        )
-        try:
-            handlers.build(self.consumers)  # finds the handlers that use a session, and runs none
-        except PragmaticError as error:
-            fix = "fix that error, unless the service is registered only when the process starts"
-            yield warning(f"cannot compare the pool with the concurrency: {error}", fix)
-        else:
-            if problem := handlers.slots.problem():
-                yield problem
+    def _start_problems(self) -> Iterator[Problem]:
+        """Prepare each handler as a worker's start does, and call none."""
+        context = self.subscriptions.context
+        handlers = None
+        if (durable := self.subscriptions.durable) is not None:
+            handlers = DurableHandlers(
+                context=context,
+                engine=self.wiring.engine,
+                table=durable.tables.deliveries,
+                complete=lambda *_: None,
+            )
+        errors = []
+        for subscription in self.subscriptions.declared:
+            try:
+                if handlers is None:
+                    context.stages(subscription, is_durable=False)
+                else:
+                    handlers.build([subscription])  # its slots also count the earlier ones
+            except PragmaticError as error:
+                errors.append(str(error))
+        fix = "fix that error, unless the service is registered only when the process starts"
+        for text in dict.fromkeys(errors):
+            yield warning(f"a worker cannot start: {text}", fix)
+        if handlers and self.consumers and not errors and (problem := handlers.slots.problem()):
+            yield problem
 
     def _deliveries(self) -> Iterator[Problem]:
         read = self.database.read_if_permitted

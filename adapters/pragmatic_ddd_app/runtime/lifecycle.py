@@ -5,8 +5,8 @@ import datetime as dt
 import functools
 import signal
 import threading
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Self
 
 import attrs
@@ -143,6 +143,17 @@ class Lifecycle:
         with self._lock:
             if self.has_open_blocks and not self.is_running:
                 self._launch(self._roles, self._loop)
+
+    @asynccontextmanager
+    async def on_running_loop(self) -> AsyncIterator[None]:
+        """Keep handlers and connectors on this loop for a command that runs in another thread."""
+        self.subscriptions.loop = asyncio.get_running_loop()
+        self.wiring.store.use_running_loop()
+        try:
+            yield
+        finally:
+            self.subscriptions.loop = None
+            await self.dispose_engine()
 
     async def off_loop(self, function: Callable[[], None]) -> None:
         """Call a function in a thread, because it may wait for subscribers on this loop."""

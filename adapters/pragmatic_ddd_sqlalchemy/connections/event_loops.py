@@ -17,7 +17,6 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import concurrency
 
-from pragmatic_ddd.application.events.handler_errors import is_from_signal
 from pragmatic_ddd.application.process import reset_in_child
 
 T = TypeVar("T")
@@ -74,20 +73,6 @@ def call_on(
         if loop.is_closed() and not future.done():
             raise RuntimeError("the event loop was closed during the call")
     return future.result()
-
-
-def run_main(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Like ``asyncio.run``, but ``sys.exit()`` in another task fails only that task."""
-    with asyncio.Runner() as runner:
-        loop = runner.get_loop()
-        task = loop.create_task(coroutine)
-        while not task.done():
-            try:
-                loop.run_until_complete(task)
-            except (SystemExit, KeyboardInterrupt) as error:
-                if task.done() or is_from_signal(error):
-                    raise
-        return task.result()
 
 
 async def uninterrupted(awaitable: Awaitable[T]) -> T:

@@ -11,8 +11,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.main_loop import run_main
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
-from pragmatic_ddd_sqlalchemy.connections.event_loops import run_main
 from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, Shipped, an_app, column, database
 
 _tenant = contextvars.ContextVar("tenant", default="none")

@@ -132,7 +132,7 @@ def test_a_selection_needs_durable_subscribers(new_engine):
 )
 def test_the_run_command_checks_its_selection(new_engine, monkeypatch, capsys, options, message):
     app = an_app(new_engine(), routers=billing([]))
-    monkeypatch.setattr(commands, "load_application", lambda _: app)
+    monkeypatch.setattr(commands, "call_factory", lambda _: app)
     monkeypatch.setattr(commands, "set_up_logging", lambda _: None)
     assert main(["run", "--app", "billing:app", *options.split()]) == 2
     assert message in capsys.readouterr().err
