@@ -372,7 +372,8 @@ class SessionWork:
         if stack.is_sealed:
             raise UnitOfWorkError(
                 "cannot raise an event after the transaction's events were written to the "
-                "outbox: register your before_commit listener before the outbox is attached"
+                "outbox: register your before_commit listener on the sessionmaker, with "
+                "insert=True or before the outbox is attached"
             )
         return stack
 

@@ -38,7 +38,10 @@ OWNED_BY_HANDLER = "pragmatic_ddd.owned_by_handler"
 _WATCH = "pragmatic_ddd.unstored"  # a key in ``InstanceState.info``
 
 _ADVICE = "call commit() after the last event or job, or rollback() to discard them on purpose"
-_LISTENER_ADVICE = "an after_commit listener is too late for the commit, so use before_commit"
+_LISTENER_ADVICE = (
+    "an after_commit listener is too late for the commit, so raise them before commit(), or use "
+    'event.listen(your_sessionmaker, "before_commit", listener, insert=True)'
+)
 _LATE = f"no later transaction committed: {_LISTENER_ADVICE}"
 _CLOSED = "the session was closed with no later commit"
 _ABANDONED = "the session was never closed, or was used after close(), and had no later commit"

@@ -349,3 +349,22 @@ def test_an_event_raised_by_a_listener_after_the_outbox_is_rejected(shop: Shop) 
 
     assert shop.rows() == []
     assert shop.orders() == {}
+
+
+def test_the_advice_for_a_late_listener_works_after_the_outbox_is_attached(shop):
+    def pay(_session):
+        order.pay()
+
+    sessions = shop.attached(sessionmaker(shop.engine, expire_on_commit=False))
+    order = Order(id="o1", lines=[])
+    sa.event.listen(sessions, "before_commit", pay)
+    with pytest.raises(UnitOfWorkError, match="insert=True"), sessions.begin() as session:
+        session.add(order)
+
+    sa.event.remove(sessions, "before_commit", pay)
+    sa.event.listen(sessions, "before_commit", pay, insert=True)
+    order = Order(id="o2", lines=[])
+    with sessions.begin() as session:
+        session.add(order)
+
+    assert shop.rows() == ["order.paid"]
