@@ -110,7 +110,14 @@ def safe_when_unloaded(describe: Callable[[Any], str]) -> Callable[[Any], str]:
     def describe_safely(self: object) -> str:
         state = vars(self).get(ORM_STATE)
         if state is None or state.identity is None or not state.unloaded:
-            return describe(self)
+            try:
+                return describe(self)
+            except AttributeError as error:
+                if state is None or error.name != "id" or error.obj is not self:
+                    raise
+            # The class inherits the field id, but its primary key has another name.
+            parts = state.mapper.primary_key_from_instance(self)
+            return f"{type(self).__name__}(id={parts[0] if len(parts) == 1 else parts!r})"
         # An AsyncSession cannot load implicitly, and trying to may cost it the connection.
         if not (state.expired_attributes and state.async_session):
             with contextlib.suppress(Exception):  # detached, deleted, or the transaction has failed

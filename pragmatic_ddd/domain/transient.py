@@ -71,10 +71,16 @@ def transient_names(cls: type) -> set[str]:
     for owner in cls.__mro__:
         declared = vars(owner).get("__transient__", ())
         if isinstance(declared, str):  # as for __slots__
-            names.add(declared)
-        elif isinstance(declared, tuple | list | set | frozenset):
-            names.update(declared)
+            declared = (declared,)
+        if isinstance(declared, tuple | list | set | frozenset):
+            names.update(_mangled(owner, str(name)) for name in declared)
     return names
+
+
+def _mangled(owner: type, name: str) -> str:
+    """Return the attribute that ``self.__name`` means in a class's methods."""
+    is_private = name.startswith("__") and not name.endswith("__")
+    return f"_{owner.__name__.lstrip('_')}{name}" if is_private else name
 
 
 @functools.lru_cache(maxsize=1000)

@@ -211,7 +211,7 @@ def _affixes(described: IdClass) -> tuple[str, str] | None:
     return (prefix, suffix) if found else None
 
 
-def _annotated_class(cls: type, name: str) -> type | None:
+def _annotated_class(cls: type[Any], name: str) -> type | None:
     """Return the class in an attribute's annotation, such as ``Mapped[OrderId | None]``."""
     owner = next((base for base in cls.__mro__ if name in annotations_of(base)), None)
     if owner is None:
@@ -220,10 +220,14 @@ def _annotated_class(cls: type, name: str) -> type | None:
     holder = types.SimpleNamespace(__annotations__={name: annotations_of(owner)[name]})
     names = {"uuid": uuid, "UUID": uuid.UUID}
     names.update(getattr(sys.modules.get(owner.__module__), "__dict__", {}))
+    if is_pydantic_model(cls) and name in cls.model_fields:  # with its type arguments filled in
+        holder.__annotations__[name] = cls.model_fields[name].annotation
     try:
         annotation = typing.get_type_hints(holder, names)[name]
     except (NameError, AttributeError, SyntaxError, TypeError):
         return None
+    if isinstance(annotation, typing.TypeVar):
+        annotation = _type_argument(cls, owner, annotation)
     while not isinstance(annotation, type):
         origin = getattr(typing.get_origin(annotation), "__name__", None)
         parts = [part for part in typing.get_args(annotation) if part is not type(None)]
@@ -234,3 +238,15 @@ def _annotated_class(cls: type, name: str) -> type | None:
         else:
             return None
     return annotation
+
+
+def _type_argument(cls: type, owner: type, variable: object) -> object:
+    """Return what a class passes for a base's type variable, as ``int`` in ``OrderId(Id[int])``."""
+    for base in vars(cls).get("__orig_bases__", cls.__bases__):
+        origin = typing.get_origin(base) or base
+        if owner in getattr(origin, "__mro__", ()):
+            inherited = _type_argument(origin, owner, variable)
+            parameters = getattr(origin, "__parameters__", ())
+            arguments = dict(zip(parameters, typing.get_args(base), strict=False))
+            return arguments.get(inherited, inherited)
+    return variable

@@ -1,6 +1,6 @@
 """A column type that stores an id of the user's own class as a string, an integer or a UUID."""
 
-from typing import Any, TypeVar, cast
+from typing import Any, NewType, TypeVar, cast
 
 import sqlalchemy as sa
 
@@ -31,6 +31,11 @@ class IdType(sa.types.TypeDecorator[T]):
 
     def __init__(self, kind: type[T]) -> None:
         given: object = kind
+        if isinstance(given, NewType):
+            raise TypeError(
+                f"{kind.__name__} is a NewType, which needs no IdType: use the column type of its "
+                "plain value, such as sa.String(40), sa.BigInteger or sa.Uuid"
+            )
         described = id_class(given) if isinstance(given, type) else None
         if described is None or kind.__hash__ in (None, object.__hash__):
             raise TypeError(

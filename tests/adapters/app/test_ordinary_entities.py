@@ -3,6 +3,7 @@
 import dataclasses
 import datetime as dt
 import uuid
+from typing import Generic, NewType, TypeVar
 
 import attrs
 import pydantic
@@ -20,6 +21,7 @@ from tests.databases import own_database
 
 HOUR = dt.timedelta(hours=1)
 UUID = uuid.UUID(int=17)
+T = TypeVar("T")
 
 
 class TextId(str):
@@ -50,6 +52,23 @@ class PrefixedId:
 
 class ModelId(pydantic.BaseModel, frozen=True):
     value: int
+
+
+class RootId(pydantic.RootModel[int], frozen=True):
+    pass
+
+
+@dataclasses.dataclass(frozen=True)
+class GenericId(Generic[T]):
+    value: T
+
+
+class ShopId(GenericId[T]):
+    pass
+
+
+class InheritedId(ShopId[int]):
+    pass
 
 
 class OwnType(sa.TypeDecorator):
@@ -122,6 +141,8 @@ def map_root(base, cls, id_type, *columns, **options):
         (UuidId(UUID), str(UUID), IdType(UuidId)),
         (PrefixedId(17), "ORD-0017", IdType(PrefixedId)),
         (ModelId(value=17), "17", IdType(ModelId)),
+        (RootId(17), "17", IdType(RootId)),
+        (InheritedId(17), "17", IdType(InheritedId)),
     ],
 )
 def test_a_typed_id_works_in_events_timers_and_sagas(
@@ -333,3 +354,19 @@ def test_a_post_init_that_sqlalchemy_skips_is_reported(base, caplog):
 def test_id_type_rejects_other_classes(kind):
     with pytest.raises(TypeError, match="frozen value object with one field"):
         IdType(kind)
+
+
+def test_id_type_says_how_to_map_a_new_type():
+    with pytest.raises(TypeError, match=r"Sku is a NewType.*column type of its plain value"):
+        IdType(NewType("Sku", str))
+
+
+def test_an_imperative_root_with_a_natural_key_can_be_printed(base):
+    class Product(AggregateRoot, name="shop.product"):
+        def __init__(self, sku):
+            self.sku = sku
+
+    table = sa.Table("products", base.metadata, sa.Column("sku", sa.Text, primary_key=True))
+    base.registry.map_imperatively(Product, table)
+
+    assert repr(Product("tea")) == "Product(id='tea')"

@@ -174,3 +174,15 @@ def test_a_child_that_is_imported_after_the_start_is_reported_with_the_first_eve
             session.add(hotel)
 
     assert names_in(caplog.messages) == ["Hotel.stars", "Room.beds"]
+
+
+def test_a_private_field_is_declared_transient_as_the_class_spells_it(base, reported):
+    class Hotel(base, Versioned, AggregateRoot):
+        __tablename__ = "hotels"
+        __transient__ = ("__quote",)
+
+        def close(self):
+            self.__quote = None
+            self.__is_open = False
+
+    assert reported(base.metadata) == ["Hotel._Hotel__is_open"]
