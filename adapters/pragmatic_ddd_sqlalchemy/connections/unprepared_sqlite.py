@@ -24,11 +24,13 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
 from pragmatic_ddd.application.periodic import Reminder
+from pragmatic_ddd_sqlalchemy.connections.sqlite_queue import WriterQueue
 
 _logger = logging.getLogger(__name__)
 
 _LONG_LOCK_SECONDS = 2.0  # by default, the driver waits 5 s for a lock
 _UNPREPARED = "_pragmatic_ddd_unprepared"  # an attribute of the dialect, which engine copies share
+_WRITERS = "_pragmatic_ddd_writers"  # likewise
 _BEGUN = "pragmatic_ddd.begun"  # a key in ``Connection.info``
 
 _MISSED_BY_DRIVER = re.compile(
@@ -45,6 +47,7 @@ def is_unprepared(dialect: sa.Dialect) -> bool:
 
 def mark_unprepared(engine: sa.Engine) -> None:
     """Make the engine's transactions include all their writes."""
+    vars(engine.dialect).setdefault(_WRITERS, WriterQueue())
     vars(engine.dialect)[_UNPREPARED] = True
     sa.event.listen(engine, "before_cursor_execute", _begin_if_missed)
     sa.event.listen(engine, "reset", _end_failed_commit)
@@ -66,7 +69,8 @@ def take_write_lock(connection: sa.Connection, table: sa.Table | None) -> None:
     if not is_unprepared(connection.dialect):
         return
     if not _driver(connection).in_transaction:
-        connection.exec_driver_sql("BEGIN IMMEDIATE")
+        writers: WriterQueue = vars(connection.dialect)[_WRITERS]
+        writers.begin_immediate(connection)
     elif table is not None:
         connection.execute(sa.delete(table).where(sa.false()))  # any write takes the lock
 
