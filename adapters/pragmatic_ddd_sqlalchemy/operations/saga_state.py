@@ -3,6 +3,7 @@
 import contextlib
 import datetime as dt
 import math
+import re
 import uuid
 from typing import Any
 
@@ -10,6 +11,10 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow
+
+# The text of a typed id may surround its stored value, as in ORD-17.
+_NUMBER_WITH_AFFIXES = re.compile(r"(?!-\d)\D*(\d+)\D*")
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def read_state(instance: SagaRow, connection: sa.Connection) -> dict[str, object] | str:
@@ -38,12 +43,17 @@ def _stored_forms(column: sa.Column[Any], key: str) -> list[object]:
     kind: type = str
     with contextlib.suppress(NotImplementedError):
         kind = column.type.python_type
+    if kind is int:
+        number = _NUMBER_WITH_AFFIXES.fullmatch(key)
+        return [int(number[1] if number else key)]
+    uuids = _UUID.findall(key)
+    uuid_text = uuids[0] if len(uuids) == 1 else key
     if kind is bytes:
-        return [uuid.UUID(key).bytes]
-    if kind in (int, uuid.UUID):
-        return [kind(key)]
+        return [uuid.UUID(uuid_text).bytes]
+    if kind is uuid.UUID:
+        return [uuid.UUID(uuid_text)]
     with contextlib.suppress(ValueError):  # without a native type, a UUID is stored as CHAR(32)
-        return [key, uuid.UUID(key).hex]
+        return [key, uuid.UUID(uuid_text).hex]
     return [key]
 
 
