@@ -17,7 +17,7 @@ from typing import Any
 
 import attrs
 from sqlalchemy import event, inspect
-from sqlalchemy.orm import InstanceState, Mapper, Session, attributes
+from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, attributes
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.session.children import (
@@ -35,8 +35,10 @@ from pragmatic_ddd_sqlalchemy.session.snapshots import (
 )
 
 _MAX_COMPARED_AT_EVERY_FLUSH = 50
+_MAX_UNTRACKED_AT_SAVEPOINT = 200
 _HOLDS_PER_COLLECTION = 20_000  # comparing that many objects takes about as long as gc.collect()
 
+_Column = tuple[State, str]
 _Unknown = dict[State, list[str]]  # the columns that cannot be compared
 
 
@@ -63,6 +65,7 @@ class MutationTracker:
     _objects: dict[State, object] = attrs.field(factory=dict)
     _with_events: dict[State, AggregateRoot] = attrs.field(factory=dict)
     _with_new_events: dict[State, AggregateRoot] = attrs.field(factory=dict)
+    _changed_before: dict[SessionTransaction, set[_Column]] = attrs.field(factory=dict)
 
     def track_classes(self, session: Session, classes: Sequence[type]) -> None:
         """Track the present and future roots and children that are instances of some classes."""
@@ -148,8 +151,23 @@ class MutationTracker:
         if self.is_behind and can_flush and any(state.modified for state in unmodified):
             session.flush()  # the caller may rely on an earlier flush to have written them
 
-    def undo_savepoint(self, session: Session) -> None:
+    def begin_savepoint(self, session: Session, savepoint: SessionTransaction) -> None:
+        """Note the changes of untracked objects, which a rollback of the savepoint must keep."""
+        if object not in self.classes and len(session.identity_map) <= _MAX_UNTRACKED_AT_SAVEPOINT:
+            self._changed_before[savepoint] = _differing_columns(session)
+
+    def end_savepoint(
+        self, session: Session, savepoint: SessionTransaction, *, is_rolled_back: bool
+    ) -> None:
         """Expire the unflushed changes of a rolled-back savepoint, as for assignments."""
+        changed_before = self._changed_before.pop(savepoint, None)
+        if not is_rolled_back:
+            return
+        if changed_before is not None:
+            # A method may have failed before its event. The next event would store that change.
+            for state, name in _differing_columns(session) - changed_before:
+                if (instance := state.obj()) is not None:
+                    Session.expire(session, instance, [name])
         for state in self._all_tracked(session):
             instance = state.obj()
             mutable = _mutable_of(state)
@@ -300,6 +318,15 @@ def _flag_changes(states: Iterable[State]) -> _Unknown:
         if names := mutable.flag_changes(state):
             unknown[state] = names
     return unknown
+
+
+def _differing_columns(session: Session) -> set[_Column]:
+    columns: set[_Column] = set()
+    for instance in session.identity_map.values():
+        state = attributes.instance_state(instance)
+        if mutable := _mutable_of(state):
+            columns.update((state, name) for name in mutable.differing_columns(state))
+    return columns
 
 
 def _flag_columns(state: State, names: Iterable[str]) -> None:

@@ -528,3 +528,17 @@ def test_a_long_session_frees_the_aggregates_of_earlier_transactions(app, sessio
     kept.tags.append("a")
     session.commit()
     assert stored(app).tags == ["a"]
+
+
+@pytest.mark.parametrize("is_loaded_before", [True, False])
+def test_a_savepoint_undoes_a_change_that_failed_before_its_event(app, session, is_loaded_before):
+    if is_loaded_before:
+        crate = session.get(Crate, "c")
+        crate.codes.append(1)
+    with session.begin_nested() as savepoint:
+        crate = session.get(Crate, "c")
+        crate.tags.append("refused")
+        savepoint.rollback()
+    crate.tag("a")
+    session.commit()
+    assert (stored(app).tags, stored(app).codes) == (["a"], [1] if is_loaded_before else [])
