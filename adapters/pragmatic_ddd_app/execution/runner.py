@@ -49,9 +49,9 @@ class CommandRunner:
         """Return the function's result, or a coroutine for it if the engine is async."""
         context = self.context()
         checked = CommandFunction(function, context)
-        if isinstance(command, AggregateRoot):
+        if (aggregate := next(_aggregates_in(command), None)) is not None:
             raise TypeError(
-                f"command {checked.name!r} got the aggregate {type(command).__name__}: pass its "
+                f"command {checked.name!r} got the aggregate {type(aggregate).__name__}: pass its "
                 "id or its data, so that each attempt can load or create it"
             )
         if not isinstance(attempts, int) or isinstance(attempts, bool):
@@ -127,9 +127,9 @@ def _is_safe_to_retry(error: Exception, work: SqlAlchemyUnitOfWork) -> bool:
     return isinstance(error, ConcurrencyError) or is_aborted_by_peer(error.__cause__)
 
 
-def _aggregates_in(result: object) -> Iterator[AggregateRoot]:
-    """Yield the aggregates in a result, also within collections, dataclasses and attrs classes."""
-    pending = [result]
+def _aggregates_in(holder: object) -> Iterator[AggregateRoot]:
+    """Yield the aggregates in a value, also within collections, dataclasses and attrs classes."""
+    pending = [holder]
     seen: dict[int, object] = {}
     while pending:
         value = pending.pop()

@@ -152,8 +152,9 @@ def test_invalid_calls_are_rejected(bank):
     for function, problem in problems.items():
         with pytest.raises(TypeError, match=problem):
             bank.app.execute(function, 1)
-    with pytest.raises(TypeError, match="pass its id"):
-        bank.app.execute(deposit, Account())
+    for command in (Account(), {"accounts": [Account()]}):
+        with pytest.raises(TypeError, match="pass its id"):
+            bank.app.execute(deposit, command)
     with pytest.raises(TypeError, match="attempts must be an int"):
         bank.app.execute(deposit, 1, attempts=1.5)
     with pytest.raises(ValueError, match="at least 1, got 0"):
