@@ -6,6 +6,7 @@ name works with attrs, dataclasses, declarative classes and SQLModel, and needs 
 
 import functools
 import logging
+from types import MemberDescriptorType
 from typing import NamedTuple
 
 from pragmatic_ddd.domain.model import InstanceDefault
@@ -52,7 +53,8 @@ def is_unmapped(cls: type, name: str) -> bool:
         return False
     # Mapped attributes are descriptors. Asking the mapper could configure it too early.
     declared = next((vars(owner)[name] for owner in cls.__mro__ if name in vars(owner)), None)
-    is_mapped = hasattr(declared, "__get__") and not isinstance(declared, InstanceDefault)
+    is_default_or_slot = isinstance(declared, InstanceDefault | MemberDescriptorType)
+    is_mapped = hasattr(declared, "__get__") and not is_default_or_slot
     return not is_mapped and name not in transient_names(cls)
 
 

@@ -20,6 +20,7 @@ from pragmatic_ddd_sqlalchemy.mapping.child_lists import (
 from pragmatic_ddd_sqlalchemy.mapping.columns import ColumnAssignment
 from pragmatic_ddd_sqlalchemy.mapping.defaults import Defaults
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
+from pragmatic_ddd_sqlalchemy.mapping.loaded_types import watch_time_zones
 from pragmatic_ddd_sqlalchemy.mapping.value_objects import value_attribute
 from pragmatic_ddd_sqlalchemy.unmapped_fields import unmapped_attributes
 
@@ -133,6 +134,7 @@ class _Plan:
                 eager_defaults=True,  # an async session could not load them later
             )
             defaults.listen(cls)
+            watch_time_zones(cls, columns.attributes)
         for field in self.lists.values():
             sa.event.listen(getattr(field.parent, field.name), "bulk_replace", field.on_assignment)
 

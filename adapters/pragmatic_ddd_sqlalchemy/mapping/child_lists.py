@@ -75,6 +75,10 @@ class NumberedChildList(ChildList):
 class KeyOrderedChildList(ChildList):
     """Is loaded in the order of the children's integer ids."""
 
+    def append(self, child: object) -> None:
+        list.append(self, child)
+        self.store_order(self[-2:])
+
     @staticmethod
     def store_order(children: Sequence[Any]) -> None:
         # The database gives a new child the highest id.

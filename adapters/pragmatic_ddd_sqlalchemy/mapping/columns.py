@@ -1,7 +1,6 @@
 """Assigns a table's columns to the fields of an entity and of its value objects."""
 
 import dataclasses
-import enum
 import inspect
 from typing import Any
 
@@ -10,9 +9,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.model import is_pydantic_model
-from pragmatic_ddd.domain.typed_ids import field_names, id_class
-from pragmatic_ddd_sqlalchemy.column_types import EnumValueType, IdType, ValueObjectType
+from pragmatic_ddd.domain.typed_ids import field_names
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
+from pragmatic_ddd_sqlalchemy.mapping.loaded_types import holds_objects, needed_type
 from pragmatic_ddd_sqlalchemy.mapping.value_objects import ValueLayout
 
 
@@ -53,7 +52,7 @@ class ColumnAssignment:
         column = self.table.c.get(key)
         if column is None:
             return bool(names)
-        return len(names) == 1 and not column.primary_key and not _holds_objects(column.type)
+        return len(names) == 1 and not column.primary_key and not holds_objects(column.type)
 
     def _layout(self, path: str, key: str, annotation: FieldType) -> ValueLayout:
         kind = annotation.kind
@@ -82,7 +81,7 @@ class ColumnAssignment:
         column = self.table.c[key]
         if key in self._users:
             raise TypeError(f"{self._users[key]} and {path} both need {column}: rename one field")
-        if needed := _needed_type(annotation, column.type):
+        if needed := needed_type(annotation, column.type):
             raise TypeError(
                 f"{path} would not be loaded with its type from {column}, which is "
                 f"{column.type!r}: give the column the type {needed}"
@@ -122,36 +121,6 @@ def _check_part(layout: ValueLayout, column: sa.Column[Any]) -> None:
     has_default = column.default is not None or column.server_default is not None
     if layout.is_optional and (has_default or not column.nullable):
         raise TypeError(f"{layout.path} can be None: make {column} nullable, without a default")
-
-
-def _holds_objects(column_type: sa.types.TypeEngine[Any]) -> bool:
-    """Return whether a type converts the user's classes. Any type of the user's own may."""
-    package = type(column_type).__module__.partition(".")[0]
-    is_custom = package not in ("sqlalchemy", "pragmatic_ddd_sqlalchemy")
-    # A foreign key has NullType until the table that it refers to is defined.
-    converting = (IdType, ValueObjectType, sa.PickleType, sa.types.NullType)
-    return is_custom or isinstance(column_type, converting)
-
-
-def _needed_type(annotation: FieldType, column_type: sa.types.TypeEngine[Any]) -> str | None:
-    """Name the right column type, if this one would load a plain value instead of the field's."""
-    if isinstance(column_type, sa.ARRAY):
-        column_type = column_type.item_type
-    if _holds_objects(column_type):
-        return None
-    is_json = isinstance(column_type, sa.JSON)
-    loads_enum = isinstance(column_type, EnumValueType) or getattr(column_type, "enum_class", None)
-    for cls in annotation.classes():
-        if issubclass(cls, enum.Enum) and not loads_enum:
-            needed = f"EnumValueType({cls.__name__})"
-        elif id_class(cls):
-            needed = f"IdType({cls.__name__})"
-        elif field_names(cls) or (is_json and issubclass(cls, tuple | set | frozenset)):
-            needed = "ValueObjectType(codec)"
-        else:
-            continue
-        return needed if cls is annotation.kind else "ValueObjectType(codec), and use a tuple"
-    return None
 
 
 def _constructor_arguments(path: str, kind: type[Any]) -> dict[str, str]:

@@ -3,7 +3,7 @@
 import sys
 import types
 import typing
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import attrs
@@ -27,7 +27,16 @@ class FieldType:
 
     def classes(self) -> list[type]:
         """Return every class in it, such as ``list`` and ``Line`` for ``list[Line]``."""
-        return list(_classes_in(self.kind))
+        return [cls for cls, _ in _classes_in(self.kind)]
+
+    def key_classes(self) -> list[type]:
+        """Return the classes of the keys of every dictionary in it."""
+        return [
+            key
+            for cls, arguments in _classes_in(self.kind)
+            if issubclass(cls, Mapping) and arguments
+            for key, _ in _classes_in(arguments[0])
+        ]
 
 
 def field_type(cls: type, name: str, known: Iterable[type] = ()) -> FieldType:
@@ -35,23 +44,35 @@ def field_type(cls: type, name: str, known: Iterable[type] = ()) -> FieldType:
     owner = next((base for base in cls.__mro__ if name in annotations_of(base)), None)
     if owner is None:
         return FieldType(object)
-    holder = types.SimpleNamespace(__annotations__={name: annotations_of(owner)[name]})
+    # A class, because Final is valid only there.
+    holder = type("Holder", (), {"__annotations__": {name: annotations_of(owner)[name]}})
     module_names = getattr(sys.modules.get(owner.__module__), "__dict__", {})
     known_names = {known_class.__name__: known_class for known_class in known}
     try:
-        kind = typing.get_type_hints(holder, module_names, known_names)[name]
+        kind = _unwrapped(typing.get_type_hints(holder, module_names, known_names)[name])
     except (NameError, AttributeError, TypeError) as error:
         return FieldType(object, error=str(error))
     if typing.get_origin(kind) in (types.UnionType, typing.Union):
         members = [member for member in typing.get_args(kind) if member is not types.NoneType]
         if len(members) == 1:
-            return FieldType(members[0], is_optional=True)
+            return FieldType(_unwrapped(members[0]), is_optional=True)
     return FieldType(kind)
 
 
-def _classes_in(annotation: object) -> Iterator[type]:
+def _unwrapped(annotation: object) -> object:
+    """Remove ``Final`` and ``NewType``, which do not change the value."""
+    if typing.get_origin(annotation) is typing.Final:
+        return _unwrapped(typing.get_args(annotation)[0])
+    if isinstance(annotation, typing.NewType):
+        return _unwrapped(annotation.__supertype__)
+    return annotation
+
+
+def _classes_in(annotation: object) -> Iterator[tuple[type, tuple[object, ...]]]:
+    """Yield each class with its type arguments."""
+    annotation = _unwrapped(annotation)
     origin = typing.get_origin(annotation) or annotation
     if isinstance(origin, type):
-        yield origin
+        yield origin, typing.get_args(annotation)
     for argument in typing.get_args(annotation):
         yield from _classes_in(argument)

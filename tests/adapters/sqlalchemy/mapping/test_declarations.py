@@ -1,6 +1,12 @@
 """What ``map_aggregate`` accepts, and its error for each thing that it cannot store."""
 
+import collections
+import dataclasses
+import datetime as dt
 import re
+import typing
+import uuid
+from decimal import Decimal
 
 import attrs
 import pydantic
@@ -8,8 +14,9 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd import AggregateRoot, Entity
+from pragmatic_ddd import AggregateRoot, DomainError, Entity, check_invariants, invariant
 from pragmatic_ddd_sqlalchemy import map_aggregate
+from pragmatic_ddd_sqlalchemy.column_types import ExactDecimalType, UtcInstantType
 from tests.adapters.sqlalchemy.mapping.tours import (
     Contact,
     Currency,
@@ -84,6 +91,18 @@ def round_trip(order, orders):
         ({"fees": list[Money]}, {"fees": sa.JSON}, "and use a tuple"),
         ({"tags": set[str]}, {"tags": sa.JSON}, "ValueObjectType(codec)"),
         ({"unit": Currency | None}, {"unit": sa.Text}, "EnumValueType(Currency)"),
+        ({"unit": typing.NewType("Unit", Currency)}, {"unit": sa.Text}, "EnumValueType(Currency)"),
+        ({"unit": Currency}, {"unit": sa.Enum(uuid.SafeUUID)}, "EnumValueType(Currency)"),
+        ({"stock": list[dict[int, str]]}, {"stock": sa.JSON}, "use str keys"),
+        ({"stock": collections.Counter[str]}, {"stock": sa.JSON}, "ValueObjectType(codec)"),
+        ({"days": list[dt.date]}, {"days": sa.JSON}, "and use a tuple"),
+        ({"tags": list[str]}, {"tags": sa.Text}, "the type sa.JSON"),
+        ({"tags": set[str]}, {"tags": sa.ARRAY(sa.Text)}, "use a frozenset"),
+        ({"price": Decimal}, {"price": sa.Float}, "the type ExactDecimalType"),
+        ({"price": float}, {"price": ExactDecimalType(9, 2)}, "the type sa.Double"),
+        ({"due": dt.datetime}, {"due": sa.Date}, "the type UtcInstantType"),
+        ({"postcode": str | None}, {"postcode": sa.Integer}, "the type sa.String"),
+        ({"owner": uuid.UUID}, {"owner": sa.Text}, "the type sa.Uuid"),
         ({"sku": Sku}, {"sku": sa.Text}, "IdType(Sku)"),
         ({"id": TourId}, {"id": sa.Uuid}, "IdType(TourId)"),
         ({"box": Mutable}, {"box_size": sa.Integer}, "make Mutable frozen"),
@@ -152,6 +171,67 @@ def test_other_kinds_of_fields_are_stored():
     loaded = round_trip(root(id=1, **values), orders)
 
     assert {name: getattr(loaded, name) for name in values} == values
+
+
+@pytest.mark.parametrize(
+    ("annotation", "column_type", "value"),
+    [
+        (typing.Final[Seats], sa.Integer, Seats(2)),
+        (typing.Literal["a", "b"], sa.Text, "a"),
+        (str, sa.Enum("a", "b"), "a"),
+        (dict[str, list[int]], sa.JSON, {"a": [1]}),
+        (dt.timedelta, sa.Interval, dt.timedelta(hours=1)),
+        (dt.datetime, UtcInstantType, dt.datetime(2020, 1, 1, tzinfo=dt.UTC)),
+        (dt.datetime, sa.DateTime, dt.datetime.fromisoformat("2020-01-01")),
+    ],
+)
+def test_a_matching_column_type_is_accepted(annotation, column_type, value, caplog):
+    root = root_with(field=annotation)
+    orders = orders_with(field=column_type)
+    map_aggregate(root, orders)
+
+    assert round_trip(root(id=1, field=value), orders).field == value
+    assert not caplog.text
+
+
+def test_a_column_that_drops_a_time_zone_is_reported(caplog):
+    root = root_with(due=dt.datetime)
+    orders = orders_with(due=sa.DateTime(timezone=True))
+    map_aggregate(root, orders)
+
+    round_trip(root(id=1, due=dt.datetime.now(dt.UTC)), orders)
+
+    assert "orders.due does not store the time zone of Order.due" in caplog.text
+
+
+def test_the_fields_of_a_dataclass_with_slots_are_stored():
+    @dataclasses.dataclass(kw_only=True, slots=True)
+    class Order(AggregateRoot, name="mapping.order"):
+        id: int
+        size: int = 0
+
+    with pytest.raises(TypeError, match=r"Order\.size would not be stored"):
+        map_aggregate(Order, orders_with())
+    orders = orders_with(size=sa.Integer)
+    map_aggregate(Order, orders)
+
+    assert round_trip(Order(id=1, size=3), orders).size == 3
+
+
+def test_a_soft_deletion_without_a_column_does_not_suspend_invariants():
+    class Order(AggregateRoot, name="mapping.order"):
+        size: int
+
+        @invariant("too large")
+        def fits(self):
+            return self.size < 5
+
+    map_aggregate(Order, orders_with(size=sa.Integer))
+    order = Order(id=1, size=5)
+    order.mark_deleted()
+
+    with pytest.raises(DomainError, match="too large"):
+        check_invariants(order)
 
 
 def test_a_position_field_of_the_child_decides_the_order():

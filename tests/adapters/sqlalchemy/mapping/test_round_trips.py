@@ -20,6 +20,7 @@ from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import map_aggregate
 from pragmatic_ddd_sqlalchemy.column_types import EnumValueType, ExactDecimalType, IdType
+from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
 from tests.adapters.sqlalchemy.mapping.tours import (
     Cancelled,
@@ -253,11 +254,15 @@ def test_a_child_moves_to_another_parent(app, tour, removes_first):
     assert [len(stop.visits) for stop in reload(app, tour).stops] == [1, 1, 0]
 
 
-def test_reordering_without_a_position_column_warns(tour, caplog):
+@pytest.mark.parametrize(
+    "reorder", [lambda visits: visits.reverse(), lambda visits: visits.append(visits.pop(0))]
+)
+def test_reordering_without_a_position_column_warns(tour, caplog, reorder):
+    warn_once.cache_clear()
     tour.stops[0].visits.insert(2, Visit(sight="zoo"))
     assert caplog.text == ""
 
-    tour.stops[0].visits.reverse()
+    reorder(tour.stops[0].visits)
     assert "the order of a list of Visit is not stored" in caplog.text
 
 
