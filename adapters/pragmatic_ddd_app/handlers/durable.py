@@ -12,6 +12,7 @@ from typing import Any
 
 import attrs
 import sqlalchemy as sa
+from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.application.durable.subscribers import (
@@ -19,7 +20,7 @@ from pragmatic_ddd.application.durable.subscribers import (
     DurableSubscriber,
     ThreadWorkers,
 )
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.errors import ConcurrencyError, SubscriptionError
 from pragmatic_ddd.ports import OutboxMessage, message_headers
 from pragmatic_ddd_app.declarations.read_model_effects import check_writes
 from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
@@ -117,6 +118,7 @@ class DurableHandlers:
             saga_key=subscription.saga.id_of if subscription.saga else None,
             timeout=subscription.options.timeout or self.default_timeout,
             latest_only=subscription.options.latest_only,
+            conflicts=(ConcurrencyError, StaleDataError),  # from the commit, or an earlier flush
         )
 
     def _begin(self, subscription: Subscription, begin: Callable[[], Work]) -> Work:

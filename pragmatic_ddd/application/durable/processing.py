@@ -70,6 +70,7 @@ from pragmatic_ddd.ports.serialization import IEventSerializer
 
 _logger = logging.getLogger(__name__)
 
+_QUIET_CONFLICTS = 7  # attempts, which take up to two minutes with the default backoff
 WAIT_BACKOFF = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(seconds=30))
 _MIN_RETRY_LATER = dt.timedelta(milliseconds=10)
 _MAX_PROBE_INTERVAL = dt.timedelta(minutes=1)
@@ -439,8 +440,9 @@ class _Attempt:
                 if item.queue.result is None and (result := self._uncounted(item.delivery, error)):
                     self.fail(item, error, result)
         elif len(batch) > 1:
+            is_expected = isinstance(error, (RetryLater, *self.handler.conflicts))
             _logger.log(
-                logging.DEBUG if isinstance(error, RetryLater) else logging.WARNING,
+                logging.DEBUG if is_expected else logging.WARNING,
                 "subscriber %r: a batch of %d events failed, and is split: %s",
                 self.subscriber.name,
                 len(batch),
@@ -501,6 +503,12 @@ class _Attempt:
         is_dead = result.status is DeliveryStatus.FAILED
         self.processor.metrics.consume_failed(message.event_type, name, final=is_dead)
         is_first = not (delivery.attempts if result.counted else delivery.failures)
+        retry_level = logging.WARNING
+        if result.counted and isinstance(error, self.handler.conflicts):
+            # A correct subscriber loses some races, so only a lasting conflict needs attention.
+            is_first = delivery.attempts == _QUIET_CONFLICTS
+            if delivery.attempts < _QUIET_CONFLICTS:
+                retry_level = logging.INFO
         if is_dead and self.handler.latest_only:
             outcome = "dead-lettered it; a later event of the same type supersedes it"
         elif is_dead:
@@ -518,7 +526,7 @@ class _Attempt:
         # Without using attempts, it would never be reported as a dead letter.
         is_stuck = not result.counted and is_permanent_failure(error)
         _logger.log(
-            logging.ERROR if is_dead or is_stuck else logging.WARNING,
+            logging.ERROR if is_dead or is_stuck else retry_level,
             "event %s (%s of %r): subscriber %r failed and %s: %s%s",
             message.message_id,
             message.event_type,

@@ -75,6 +75,7 @@ class DurableHandler:
         saga_key: Returns the id of an event's saga instance, to show a failure with it.
         timeout: The longest time that a call may take.
         latest_only: Whether a later event of the same type and aggregate supersedes an event.
+        conflicts: The errors of a call that has lost to a concurrent transaction.
         batch_limit: The current batch size, which is below ``batch_size`` after a timeout.
     """
 
@@ -87,6 +88,7 @@ class DurableHandler:
     saga_key: Callable[[DomainEvent], object] | None = None
     timeout: dt.timedelta | None = None
     latest_only: bool = False
+    conflicts: tuple[type[Exception], ...] = ()
     batch_limit: BatchLimit = attrs.field(
         default=attrs.Factory(lambda self: BatchLimit(self.batch_size), takes_self=True), init=False
     )
