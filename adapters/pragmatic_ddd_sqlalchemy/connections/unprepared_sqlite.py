@@ -75,6 +75,21 @@ def take_write_lock(connection: sa.Connection, table: sa.Table | None) -> None:
         connection.execute(sa.delete(table).where(sa.false()))  # any write takes the lock
 
 
+def begin_with_write_lock(connection: sa.Connection) -> bool:
+    """Lock an unprepared database unless BEGIN was already sent. Return whether this did so."""
+    if _driver(connection).in_transaction or commits_each_statement(connection):
+        return False
+    take_write_lock(connection, None)
+    return True
+
+
+def release_write_lock(connection: sa.Connection) -> None:
+    """Undo ``begin_with_write_lock`` and all later writes. SQLAlchemy's transaction continues."""
+    if not (connection.closed or connection.invalidated) and _driver(connection).in_transaction:
+        connection.exec_driver_sql("ROLLBACK")
+        connection.info.pop(_BEGUN, None)
+
+
 @contextlib.contextmanager
 def reporting_long_lock(key: tuple[str, ...], reminder: Reminder) -> Iterator[None]:
     """Warn if a handler keeps the write lock, for which the application's own writes must wait."""

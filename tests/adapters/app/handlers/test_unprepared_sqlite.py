@@ -13,7 +13,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
-from pragmatic_ddd_app import Retry
+from pragmatic_ddd_app import AggregateRoot, DomainError, Retry, Versioned, commands_in
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.connections import unprepared_sqlite
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
@@ -256,3 +256,43 @@ def test_a_handler_that_blocks_the_applications_writes_is_reported_once(
         assert app.wait_until_idle(PATIENCE)
 
     assert caplog.text.count("held SQLite's write lock") == reports
+
+
+class CounterBase(orm.DeclarativeBase):
+    pass
+
+
+class Counter(CounterBase, Versioned, AggregateRoot, name="sqlite.counter"):
+    __tablename__ = "counters"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+
+@pytest.mark.parametrize("has_own_change", [False, True])
+def test_a_joined_command_locks_before_it_reads_and_a_refusal_unlocks(
+    app, database, has_own_change
+):
+    CounterBase.metadata.create_all(database)
+    locked_while_loading = []
+
+    def load(work):
+        work.session.get(Counter, 1)
+        locked_while_loading.append(is_write_locked(database))
+        return Counter(id=1)
+
+    def refuse(_counter):
+        raise DomainError("refused")
+
+    with app.session() as session:
+        if has_own_change:
+            session.add(Note(label="a1"))
+        with pytest.raises(DomainError):
+            commands_in(session).execute(load, refuse)
+        assert is_write_locked(database) == has_own_change
+        commands_in(session).try_execute(load)
+        assert is_write_locked(database) == has_own_change
+        commands_in(session).execute(load)
+        session.commit()
+
+    assert locked_while_loading == [True, True, True]
+    assert len(rows(database, "SELECT id FROM counters")) == 1
+    assert len(notes(database)) == int(has_own_change)
