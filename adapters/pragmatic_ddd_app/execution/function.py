@@ -31,7 +31,7 @@ class CommandFunction:
         TypeError: Its signature is invalid, or does not fit the engine.
     """
 
-    def __init__(self, function: Callable[..., object], context: HandlerContext) -> None:
+    def __init__(self, function: object, context: HandlerContext) -> None:
         if not callable(function) or isinstance(function, type):
             raise TypeError(
                 f"expected a function, got {safe_repr(function)}: call "
@@ -39,7 +39,7 @@ class CommandFunction:
             )
         named = getattr(function, "func", function)  # a partial has no name
         self.name: str = getattr(named, "__name__", type(named).__name__)
-        self._function = function
+        self._function: Callable[..., object] = function
         self._is_async = context.sessions.is_async
         self._check_signature()
         parameters = command_parameters(self.name, function)

@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import Callable, Iterator
+from types import CoroutineType
 from typing import cast
 
 import attrs
@@ -61,7 +62,7 @@ class CommandRunner:
         execution = _Execution(context.sessions, self.outbox, checked, command, attempts)
         if not context.sessions.is_async:
             return execution.run()
-        coroutine = greenlet_spawn(execution.run)
+        coroutine = cast("CoroutineType[object, object, object]", greenlet_spawn(execution.run))
         coroutine.__qualname__ = f"app.execute({checked.name})"  # shown if it is never awaited
         return coroutine
 
