@@ -20,6 +20,8 @@ from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import IBroadcastMessenger, IUnitOfWork
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+from pragmatic_ddd_app.host_container import GetService
+from pragmatic_ddd_app.middleware import Run, finished
 from pragmatic_ddd_app.service_scope import (
     SINGLETON_PROBLEM,
     CallValues,
@@ -60,6 +62,16 @@ class Parameter:
     def is_transactional(self) -> bool:
         """Whether it receives the handler's session or unit of work."""
         return self.source in (Source.SESSION, Source.UNIT_OF_WORK)
+
+    @property
+    def is_users_service(self) -> bool:
+        """Whether only the user's container can provide it."""
+        return self.source is Source.CONTAINER and self.annotation is not IBroadcastMessenger
+
+    @property
+    def is_awaitable(self) -> bool:
+        """Whether the function asks for something that it awaits itself."""
+        return hasattr(typing.get_origin(self.annotation) or self.annotation, "__await__")
 
     def is_sync(self, *, subclasses: bool) -> bool:
         """Return whether it is annotated as a synchronous session or unit of work."""
@@ -182,20 +194,41 @@ class Injector:
     container: punq.Container | None
     messenger: Callable[[], IBroadcastMessenger]
 
-    def call(self, first: DomainEvent | list[DomainEvent], values: Mapping[Source, object]) -> Any:  # noqa: ANN401
-        """Call the handler. ``values`` has what its transaction or its inbox provides."""
+    def call(
+        self,
+        first: DomainEvent | list[DomainEvent],
+        values: Mapping[Source, object],
+        run: Run,
+        get_service: GetService | None,
+    ) -> object:
+        """Call the handler.
+
+        Args:
+            first: The event or the batch.
+            values: What its transaction or its inbox provides.
+            run: Runs the coroutine of an async factory.
+            get_service: Provides the services, if the container is not punq.
+        """
         event = first[0] if isinstance(first, list) else first  # a batch has one context
-        arguments, keywords = self._arguments(event, values)
+        arguments, keywords = self._arguments(event, values, run, get_service)
         return self.handler(first, *arguments, **keywords)
 
     def _arguments(
-        self, event: DomainEvent | None, values: Mapping[Source, object]
+        self,
+        event: DomainEvent | None,
+        values: Mapping[Source, object],
+        run: Run,
+        get_service: GetService | None,
     ) -> tuple[list[object], dict[str, object]]:
         arguments: list[object] = []
         keywords: dict[str, object] = {}
         scope = None
         for parameter in self.parameters:
-            if parameter.source is Source.CONTAINER:
+            if get_service is not None and parameter.is_users_service:
+                value = get_service(parameter.annotation)
+                if value is None and isinstance(parameter.annotation, type):  # as from dict.get
+                    raise self._error(parameter, "is not in the container: get() returned None")
+            elif parameter.source is Source.CONTAINER:
                 check = SingletonCheck.of(self.container or _NO_SERVICES)
                 if parameter.annotation not in check.passed:
                     self._check(parameter, event, values)
@@ -203,6 +236,8 @@ class Injector:
                     scope = self._new_child()
                     add_call_values(scope, self._call_values(event, values), check)
                 value = scope.resolve(parameter.annotation)
+                if not parameter.is_awaitable:
+                    value = finished(value, run)
             elif parameter.source is Source.CONTEXT and event is not None:
                 value = MessageContext.of(event, self.subscriber)
             else:
@@ -291,13 +326,20 @@ class Injector:
 class CommandInjector(Injector):
     """Provides what a handler gets, except ``MessageContext``. ``subscriber`` names the command."""
 
-    def call_command(self, command: object, values: Mapping[Source, object]) -> Any:  # noqa: ANN401  # the function's
+    def call_command(
+        self,
+        command: object,
+        values: Mapping[Source, object],
+        run: Run,
+        get_service: GetService | None,
+    ) -> object:
         """Call the function, or raise ``ConfigurationError`` if a service cannot be provided."""
         try:
-            arguments, keywords = self._arguments(None, values)
+            arguments, keywords = self._arguments(None, values, run, get_service)
         except punq.MissingDependencyError:
             # The service has passed its check with the values of a handler. Find the parameter.
-            self.sources(None, values)
+            if get_service is None:
+                self.sources(None, values)
             raise
         return self.handler(command, *arguments, **keywords)
 

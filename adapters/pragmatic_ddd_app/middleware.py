@@ -1,27 +1,30 @@
 """Runs context managers around a handler and its commit.
 
 They run in the handler's thread if they and the handler are synchronous, and otherwise in one task
-on the event loop.
+on the event loop. Those that take the session run inside the transaction: see ``handlers.scopes``.
 """
 
 import asyncio
 import contextlib
 import contextvars
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TypeAlias
+from typing import Any, TypeAlias, cast
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.message_context import MessageContext
 from pragmatic_ddd.domain.callables import is_async, takes_arguments
 from pragmatic_ddd.errors import InboxUnavailableError
-from pragmatic_ddd_sqlalchemy.connections.event_loops import uninterrupted
+from pragmatic_ddd_app.session_scope import SessionScope
+from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await, uninterrupted
 
-Middleware: TypeAlias = Callable[
-    [MessageContext], AbstractContextManager[object] | AbstractAsyncContextManager[object]
-]
+Manager: TypeAlias = AbstractContextManager[object] | AbstractAsyncContextManager[object]
+OuterMiddleware: TypeAlias = Callable[[MessageContext], Manager]
+# The session can have any class, sync or async.
+Middleware: TypeAlias = OuterMiddleware | Callable[[MessageContext, Any], Manager] | SessionScope
+Run: TypeAlias = Callable[[Coroutine[Any, Any, Any]], Any]
 
 _EXPECTED = (
     "middleware must be a list of functions that take a MessageContext and return a context "
@@ -34,14 +37,64 @@ def checked_middleware(middleware: Iterable[Middleware]) -> tuple[Middleware, ..
     if not isinstance(middleware, Iterable):
         raise TypeError(f"{_EXPECTED}, got {safe_repr(middleware)}")
     found = tuple(middleware)
-    for one in found:
-        is_undecorated = inspect.isgeneratorfunction(one) or is_async(one)
-        if is_undecorated or not takes_arguments(one, 1):
-            raise TypeError(f"{_EXPECTED}, got {_name_of(one)} among them")
+    for layer in found:
+        if not (isinstance(layer, SessionScope) or opens_manager(layer)):
+            raise TypeError(f"{_EXPECTED}, got {_name_of(layer)} among them")
     return found
 
 
-def needs_loop(middleware: Middleware) -> bool:
+def opens_manager(function: object) -> bool:
+    """Return whether it takes the arguments of middleware, and may return a context manager."""
+    is_undecorated = inspect.isgeneratorfunction(function) or is_async(function)
+    if is_undecorated or function is SessionScope:
+        return False
+    return takes_arguments(function, 1) or takes_session(function)
+
+
+def takes_session(function: object) -> bool:
+    """Return whether it requires a second argument. An optional one keeps its default."""
+    return takes_arguments(function, 2) and not takes_arguments(function, 1)
+
+
+def outer_layers(middleware: Iterable[Middleware]) -> list[OuterMiddleware]:
+    """Return the middleware that runs outside the transaction."""
+    return [cast("OuterMiddleware", layer) for layer in middleware if takes_arguments(layer, 1)]
+
+
+def enter(
+    stack: contextlib.ExitStack,
+    function: Callable[..., object],
+    arguments: Sequence[object],
+    run: Run,
+) -> object:
+    """Enter a function's sync or async context manager, which cannot suppress a failure."""
+    manager = function(*arguments)
+    leave: Callable[..., object]
+    prefers_sync = isinstance(manager, AbstractContextManager) and not can_await()
+    if isinstance(manager, AbstractAsyncContextManager) and not prefers_sync:
+        value = run(manager.__aenter__())
+        leave = manager.__aexit__
+    elif isinstance(manager, AbstractContextManager):
+        value = manager.__enter__()
+        leave = manager.__exit__
+    else:
+        raise TypeError(
+            f"{_name_of(function)} must return a context manager, got {safe_repr(manager)}"
+        )
+
+    def leave_without_suppressing(*failure: object) -> None:
+        finished(leave(*failure), run)
+
+    stack.push(leave_without_suppressing)
+    return value
+
+
+def finished(result: object, run: Run) -> object:
+    """Return a function's result, after running it if it is a coroutine."""
+    return run(result) if inspect.iscoroutine(result) else result
+
+
+def needs_loop(middleware: Callable[..., Manager]) -> bool:
     """Return whether it is known to return an asynchronous context manager."""
     target = inspect.unwrap(getattr(middleware, "func", middleware))
     is_async_class = hasattr(target, "__aenter__") and not hasattr(target, "__enter__")
@@ -49,7 +102,7 @@ def needs_loop(middleware: Middleware) -> bool:
 
 
 def call_inside(
-    middleware: Sequence[Middleware], context: MessageContext, handle: Callable[[], object]
+    middleware: Sequence[OuterMiddleware], context: MessageContext, handle: Callable[[], object]
 ) -> None:
     """Call ``handle`` inside synchronous middleware. The first is the outermost."""
     with _failure_kept() as record, contextlib.ExitStack() as stack:
@@ -63,7 +116,7 @@ def call_inside(
 
 
 async def await_inside(
-    middleware: Sequence[Middleware],
+    middleware: Sequence[OuterMiddleware],
     context: MessageContext,
     handle: Callable[[], Awaitable[object]],
 ) -> None:

@@ -14,7 +14,8 @@ from pragmatic_ddd_sqlalchemy.connections.event_loops import running_loop
 _innermost: "ContextVar[RunningCall | None]" = ContextVar("running_call", default=None)
 
 
-def _current_caller() -> object:
+def current_caller() -> object:
+    """Return the running task, or else the thread."""
     return asyncio.current_task() if running_loop() else threading.current_thread()
 
 
@@ -33,7 +34,7 @@ class RunningCall:
     name: str
     session: Session | None
     is_command: bool = False
-    _caller: object = attrs.field(factory=_current_caller, init=False)
+    _caller: object = attrs.field(factory=current_caller, init=False)
     _outer: "RunningCall | None" = attrs.field(factory=_innermost.get, init=False)
 
     @staticmethod
@@ -61,7 +62,7 @@ class RunningCall:
                 f"command {command!r}: give the handler a session parameter. With an inbox of "
                 "your own, call the function directly"
             )
-        if self._caller is not _current_caller():
+        if self._caller is not current_caller():
             raise UnitOfWorkError(
                 f"command {command!r} cannot join the transaction of {self.name!r} from another "
                 "task or thread: execute the commands one after another, or enqueue a job"

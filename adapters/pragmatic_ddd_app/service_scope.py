@@ -7,6 +7,7 @@ one call, such as its session, a service is therefore created twice, and the tri
 import contextlib
 import functools
 import gc
+import inspect
 import logging
 import operator
 import threading
@@ -117,6 +118,9 @@ class SingletonCheck:
                 return None
             first = Trial.run(parent, values, create)
             second = Trial.run(parent, values, create)
+            for trial in (first, second):
+                if inspect.iscoroutine(trial.service) and first.service is not second.service:
+                    trial.service.close()  # Python would warn that it was never awaited
             if second.error is not None and first.error is None:
                 return second  # an incomplete trial cannot be compared with a complete one
             if (

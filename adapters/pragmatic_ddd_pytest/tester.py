@@ -326,6 +326,11 @@ class OutboxTester:
         The application's container is not changed. Its singletons are created anew, because they
         may hold the real service.
         """
+        if self._subscriptions.context.host_container is not None:
+            raise TypeError(
+                "override needs a punq.Container, but the application has another container: "
+                "replace the service there, as with override=True in a dishka provider"
+            )
         base = self._overrides or self._subscriptions.context.container
         self._overrides = punq.Container(None if base is None else base.registrations)
         self._unused_overrides.add(service)

@@ -1,20 +1,23 @@
 """A command's function: checks its signature, and calls it with the handlers' injection."""
 
+import contextlib
 import inspect
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
 from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.message_context import MessageContext, current_events
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, synchronous_result
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd_app.handlers.context import HandlerContext
+from pragmatic_ddd_app.handlers.side_effects import running_handler
 from pragmatic_ddd_app.handlers.stages import values_of
 from pragmatic_ddd_app.injection import CommandInjector, Parameter, Source, command_parameters
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
@@ -48,6 +51,8 @@ class CommandFunction:
             self._check_fits_engine(parameter)
             if parameter.source is Source.SESSION:
                 self.session_class = parameter.annotation
+        has_services = any(parameter.is_users_service for parameter in parameters)
+        self._host_container = context.host_container if has_services else None
         self._injector = CommandInjector(
             subscriber=self.name,
             handler=function,
@@ -64,15 +69,26 @@ class CommandFunction:
                 f"takes a {safe_repr(self.session_class)}, but its caller's session has another "
                 "class: pass a factory for that class as Application(sessions=...)"
             )
-        result = self._injector.call_command(command, values)
-        if self._is_async:
-            result = await_only(result)
-            if inspect.iscoroutine(result):
-                result.close()
-                raise self._error("returned a coroutine, which has not run: await it")
+        with contextlib.ExitStack() as stack:
+            get_service = None
+            if self._host_container is not None:
+                session = values[Source.SESSION]
+                get_service = self._host_container.enter(stack, _handled(), session, self._run)
+            result: Any = self._injector.call_command(command, values, self._run, get_service)
+            if self._is_async:
+                result = await_only(result)
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise self._error("returned a coroutine, which has not run: await it")
         if result is None:
             self._check_not_missing_id(work.session)
         return synchronous_result(f"command {self.name!r}", result)
+
+    def _run(self, coroutine: Coroutine[Any, Any, object]) -> object:
+        if self._is_async:
+            return await_only(coroutine)
+        coroutine.close()
+        raise self._error("has an async container or factory, which needs an AsyncEngine")
 
     def _check_signature(self) -> None:
         function = self._function
@@ -110,6 +126,12 @@ class CommandFunction:
 
     def _error(self, problem: str) -> TypeError:
         return TypeError(f"command {self.name!r} {problem}")
+
+
+def _handled() -> MessageContext | None:
+    """Return the message whose handler executes the command, if there is one."""
+    running = running_handler.get()
+    return None if running is None else MessageContext.of(current_events.get()[0], running[0].name)
 
 
 def _promises_value(function: Callable[..., object]) -> bool:

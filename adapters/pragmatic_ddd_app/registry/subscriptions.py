@@ -10,7 +10,7 @@ import attrs
 import punq
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_type, offers
+from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.events import BrokerEventManager, SubscriberRegistry
@@ -24,6 +24,7 @@ from pragmatic_ddd_app.declarations.sagas import SagaDeclaration
 from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
 from pragmatic_ddd_app.handlers.context import HandlerContext, name_in
 from pragmatic_ddd_app.handlers.table_ownership import SHARED_TABLE_FIX, shared_tables
+from pragmatic_ddd_app.host_container import HostContainer, OpenScope
 from pragmatic_ddd_app.middleware import Middleware, checked_middleware
 from pragmatic_ddd_app.registry.durable import DurableSetup, local_group
 from pragmatic_ddd_app.registry.format_checks import (
@@ -65,7 +66,7 @@ class Subscriptions:
         wiring: Wiring,
         routers: Sequence[Sequence[Subscription | SagaDeclaration]],
         *,
-        container: punq.Container | None,
+        container: punq.Container | OpenScope | None,
         messenger: Callable[[], IBroadcastMessenger],
         middleware: Iterable[Middleware],
         propagate: Iterable[str],
@@ -75,8 +76,10 @@ class Subscriptions:
         self.inbox = InboxConfig.bind(wiring.settings)
         timers = wiring.outbox.timers
         self.durable = None if timers is None else DurableSetup(wiring, timers)
-        if container is not None:
-            check_type("container", container, punq.Container)
+        host_container = None
+        if container is not None and not isinstance(container, punq.Container):
+            host_container = HostContainer.of(container)
+            container = None
         self.context = HandlerContext(
             sessions=wiring.session_factories,
             loop=lambda: self.loop or self.own_loop.loop,
@@ -85,6 +88,7 @@ class Subscriptions:
             namespace=self.inbox.namespace,
             existing_rows=self.inbox.existing_rows,
             container=container,
+            host_container=host_container,
             messenger=messenger,
             middleware=checked_middleware(middleware),
             propagate=checked_propagate(propagate),

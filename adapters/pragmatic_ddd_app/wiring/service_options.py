@@ -16,6 +16,7 @@ from pragmatic_ddd.ports import (
     ITopicResolver,
     OutboxMode,
 )
+from pragmatic_ddd_app.host_container import OpenScope
 from pragmatic_ddd_app.middleware import Middleware
 from pragmatic_ddd_app.router import Router
 from pragmatic_ddd_app.wiring.sessions import SessionFactory
@@ -35,7 +36,7 @@ class ServiceOptions(TypedDict, total=False):
     durable: bool
     sagas: Iterable[type[Saga]]
     routers: Iterable[Router]
-    container: punq.Container | None
+    container: punq.Container | OpenScope | None
     middleware: Iterable[Middleware]
     propagate: Iterable[str]
     sessions: SessionFactory | None

@@ -58,6 +58,7 @@ from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import (
 )
 from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
 from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
+from pragmatic_ddd_sqlalchemy.inbox.schema_maps import accepting_schema_map
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
@@ -196,7 +197,7 @@ class HandlerTransactions(Generic[WorkT]):
                 return skip_reason
 
             def call_handler() -> None:
-                with commits_as_savepoints(session):
+                with commits_as_savepoints(session), accepting_schema_map(session):
                     synchronous_result("handler", handler(work))
 
             try:

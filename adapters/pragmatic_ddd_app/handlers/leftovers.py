@@ -1,0 +1,196 @@
+"""Finds the writes that a handler leaves uncommitted in sessions that the library does not manage.
+
+Committing them would store what released programs discard on purpose, and failing the attempt would
+repeat its other effects. They are therefore logged.
+"""
+
+import asyncio
+import contextlib
+import functools
+import logging
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import async_scoped_session
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.util import greenlet_spawn
+
+from pragmatic_ddd_app.running_call import current_caller
+from pragmatic_ddd_app.session_scope import ScopedSession, current_session
+from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on
+from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import (
+    _WRITES,
+    _add_listener,
+    _remove_listener,
+)
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER
+
+_logger = logging.getLogger(__name__)
+
+_IN_SCOPED_SESSION = (
+    "subscriber %r left uncommitted writes in the scoped session, which are not stored: add "
+    "SessionScope(db.session) to its middleware, or call commit() or rollback()"
+)
+_IN_OTHER_SESSION = (
+    "subscriber %r left uncommitted writes in a session other than the handler's, which are not "
+    "stored: call commit() or rollback(), or give the container the handler's session. In dishka, "
+    "declare its key with from_context(..., override=True)"
+)
+
+_current: ContextVar["_Attempt | None"] = ContextVar("leftovers", default=None)
+
+
+@attrs.frozen(kw_only=True)
+class Leftovers:
+    """Watches the attempts of one handler.
+
+    Attributes:
+        subscriber: The subscriber's name.
+        scoped: The application's scoped session, unless a ``SessionScope`` manages it.
+        has_container: Whether the handler's services may have sessions of their own.
+        loop: Returns the event loop of async sessions.
+    """
+
+    subscriber: str
+    scoped: ScopedSession | None
+    has_container: bool
+    loop: Callable[[], asyncio.AbstractEventLoop]
+
+    def __attrs_post_init__(self) -> None:
+        _listen_to_sessions()
+
+    @contextlib.contextmanager
+    def around_middleware(self) -> Iterator[None]:
+        """Report and roll back the leftovers after the middleware, which may commit them."""
+        before = current_session(self.scoped)
+        # A test that delivers in its own thread keeps its transaction.
+        callers = before if before is not None and before.in_transaction() else None
+        has_callers_changes = callers is not None and _has_changes(callers)
+        attempt = _Attempt(self)
+        token = _current.set(attempt)
+        try:
+            yield
+            for session, problem in attempt.unsaved.items():
+                if not (session is callers and has_callers_changes):
+                    _logger.error(problem, self.subscriber)
+        finally:
+            _current.reset(token)
+            attempt.close()
+            for used in (attempt.scoped_session, current_session(self.scoped)):
+                if used is not None and used is not callers and used.in_transaction():
+                    self._roll_back(used)
+
+    def _roll_back(self, session: Session) -> None:
+        """Do not close it: a released handler may keep its objects for the next call."""
+        try:
+            if isinstance(self.scoped, async_scoped_session):
+                call_on(self.loop(), greenlet_spawn(session.rollback))
+            else:
+                session.rollback()
+        except Exception:  # the handler's own outcome stands
+            _logger.exception("subscriber %r: cannot roll back the scoped session", self.subscriber)
+
+
+@contextlib.contextmanager
+def noting_leftovers() -> Iterator[None]:
+    """Surround the handler itself, because only its thread or task finds its scoped session."""
+    attempt = _current.get()
+    if attempt is None:
+        yield
+        return
+    try:
+        yield
+    finally:
+        attempt.scoped_session = current_session(attempt.leftovers.scoped) or attempt.scoped_session
+    attempt.note_unsaved()
+
+
+@attrs.define(eq=False)
+class _Transaction:
+    """An open transaction of a watched session."""
+
+    caller: object = attrs.Factory(current_caller)
+    has_written: bool = False
+    listeners: contextlib.ExitStack = attrs.Factory(contextlib.ExitStack)
+
+    def watch(self, connection: sa.Connection) -> None:
+        def note(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+            self.has_written = self.has_written or _WRITES.match(statement) is not None
+
+        _add_listener(connection, "after_cursor_execute", note)
+        self.listeners.callback(_remove_listener, connection, "after_cursor_execute", note)
+
+
+@attrs.define(eq=False)
+class _Attempt:
+    leftovers: Leftovers
+    scoped_session: Session | None = None
+    transactions: dict[Session, _Transaction] = attrs.Factory(dict)
+    unsaved: dict[Session, str] = attrs.Factory(dict)
+    is_closed: bool = False  # a task that the handler has started may outlive the attempt
+
+    def watches(self, session: Session) -> bool:
+        if self.is_closed or OWNED_BY_HANDLER in session.info:
+            return False
+        return self.leftovers.has_container or session is current_session(self.leftovers.scoped)
+
+    def note_unsaved(self) -> None:
+        for session, transaction in list(self.transactions.items()):
+            is_handlers = transaction.caller is current_caller() or session is self.scoped_session
+            if is_handlers and (transaction.has_written or _has_changes(session)):
+                self.unsaved[session] = _IN_OTHER_SESSION
+        scoped = self.scoped_session
+        if scoped is not None and (scoped in self.unsaved or _has_changes(scoped)):
+            self.unsaved[scoped] = _IN_SCOPED_SESSION
+
+    def forget(self, session: Session) -> None:
+        if (transaction := self.transactions.pop(session, None)) is not None:
+            transaction.listeners.close()
+
+    def close(self) -> None:
+        self.is_closed = True
+        for session in list(self.transactions):
+            self.forget(session)
+
+
+def _has_changes(session: Session) -> bool:
+    stack = session.outbox_work.stack if isinstance(session, OutboxSession) else None
+    if stack is not None and stack.has_events:
+        return True
+    return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))
+
+
+@functools.cache
+def _listen_to_sessions() -> None:
+    """Listen on the class, because the user's code creates these sessions."""
+    sa.event.listen(Session, "after_transaction_create", _after_create)
+    sa.event.listen(Session, "after_begin", _after_begin)
+    sa.event.listen(Session, "after_commit", _after_commit)
+    sa.event.listen(Session, "after_transaction_end", _after_end)
+
+
+def _after_create(session: Session, created: SessionTransaction) -> None:
+    attempt = _current.get()
+    if attempt is not None and created.parent is None and attempt.watches(session):
+        attempt.transactions[session] = _Transaction()
+
+
+def _after_begin(session: Session, begun: SessionTransaction, connection: sa.Connection) -> None:
+    attempt = _current.get()
+    if attempt is not None and begun.parent is None and session in attempt.transactions:
+        attempt.transactions[session].watch(connection)
+
+
+def _after_commit(session: Session) -> None:
+    attempt = _current.get()
+    if attempt is not None and not session.in_nested_transaction():
+        attempt.unsaved.pop(session, None)
+
+
+def _after_end(session: Session, ended: SessionTransaction) -> None:
+    attempt = _current.get()
+    if attempt is not None and ended.parent is None:
+        attempt.forget(session)

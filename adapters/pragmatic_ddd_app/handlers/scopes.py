@@ -1,0 +1,145 @@
+"""What is entered inside a handler's transaction, because it holds the session.
+
+From the outside in::
+
+    SessionScope ─▶ middleware that takes the session ─▶ the user's container ─▶ the handler
+
+After a deadlock, these are entered again with a new session. Ordinary middleware is not.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import Self, cast
+
+import attrs
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+from sqlalchemy.orm import Session
+
+from pragmatic_ddd.application.inbox import OnceSubscriber
+from pragmatic_ddd.application.message_context import MessageContext
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_app.declarations.subscription import Subscription
+from pragmatic_ddd_app.handlers.leftovers import noting_leftovers
+from pragmatic_ddd_app.host_container import GetService, HostContainer
+from pragmatic_ddd_app.middleware import Manager, Middleware, Run, enter, needs_loop, takes_session
+from pragmatic_ddd_app.session_scope import (
+    ScopedSession,
+    SessionScope,
+    current_session,
+    installed,
+    is_thread_local,
+    new_scoped_session,
+)
+from pragmatic_ddd_app.wiring.sessions import Sessions, sync_session_of
+from pragmatic_ddd_sqlalchemy.inbox.schema_maps import (
+    SelectedSchemas,
+    accepting_schema_map,
+    listen_for_schemas,
+)
+
+
+@attrs.frozen
+class Scopes:
+    """The scopes of one handler.
+
+    Attributes:
+        scoped: The session that a ``SessionScope`` manages.
+        layers: The middleware that takes the session, outermost first.
+        container: The user's container, if the handler takes a service from it.
+    """
+
+    scoped: ScopedSession | None = None
+    layers: Sequence[Callable[..., Manager]] = ()
+    container: HostContainer | None = None
+
+    @classmethod
+    def of(
+        cls,
+        subscription: Subscription,
+        middleware: Sequence[Middleware],
+        container: HostContainer | None,
+    ) -> Self:
+        """Select the scopes that apply to a handler, or raise ``SubscriptionError``."""
+        managed = {layer.scoped for layer in middleware if isinstance(layer, SessionScope)}
+        if not subscription.is_async:  # a plain def cannot use an async session
+            managed = {scoped for scoped in managed if not isinstance(scoped, async_scoped_session)}
+        if len(managed) > 1:
+            raise SubscriptionError(
+                f"subscriber {subscription.name!r}: expected one SessionScope, got "
+                f"{len(managed)}: manage the other sessions with middleware of your own"
+            )
+        layers = cast("list[Callable[..., Manager]]", list(filter(takes_session, middleware)))
+        if layers:
+            listen_for_schemas()
+        if not any(parameter.is_users_service for parameter in subscription.parameters):
+            container = None
+        return cls(next(iter(managed), None), layers, container)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is nothing to enter."""
+        return self.scoped is None and not self.layers and self.container is None
+
+    @property
+    def needs_session(self) -> bool:
+        """Whether the handler's services work in the library's transaction."""
+        return self.container is not None and self.container.needs_session
+
+    def problem(
+        self, subscription: Subscription, sessions: Sessions, *, has_session: bool
+    ) -> str | None:
+        """Return why the scopes do not fit a handler."""
+        scoped = self.scoped
+        is_once = isinstance(subscription.handler, OnceSubscriber)
+        shares_session = scoped is not None or self.layers or self.needs_session
+        if shares_session and (subscription.has_custom_inbox or is_once):
+            return (
+                "a custom inbox cannot share its session with SessionScope, middleware or the "
+                "container: use inbox=True, or put the middleware on a Router of the other handlers"
+            )
+        if self.needs_session and subscription.is_async != sessions.is_async:
+            return (
+                "the container takes a session, which needs a def with an Engine or an async def "
+                "with an AsyncEngine"
+            )
+        enters_layers = has_session or scoped is not None
+        if enters_layers and not subscription.is_async and any(map(needs_loop, self.layers)):
+            return "its session is sync, so middleware that takes it must use @contextmanager"
+        if scoped is not None and subscription.is_async and is_thread_local(scoped):
+            return (
+                "all async handlers would share the thread-local session of SessionScope: use a "
+                "plain def, or put the SessionScope on a Router of the other handlers"
+            )
+        if scoped is not None and has_session and scoped.session_factory is not sessions.default:
+            return (
+                "its session would replace that of SessionScope, which has another factory: also "
+                "pass the scoped session as Application(sessions=...)"
+            )
+        return None
+
+    @contextlib.contextmanager
+    def entered(
+        self, context: MessageContext, session: Session | AsyncSession | None, run: Run
+    ) -> Iterator[GetService | None]:
+        """Enter the scopes with the handler's session, and yield the container's ``get``."""
+        with contextlib.ExitStack() as stack:
+            schemas = SelectedSchemas(
+                lambda begun: begun in (sync_session_of(session), current_session(self.scoped))
+            )
+            enters_layers = self.layers and (session is not None or self.scoped is not None)
+            if enters_layers:
+                stack.enter_context(schemas.watching())  # it must include SessionScope's commit
+            if self.scoped is not None and session is None:
+                session = stack.enter_context(new_scoped_session(self.scoped))
+            elif self.scoped is not None:
+                stack.enter_context(installed(self.scoped, session))
+            if enters_layers:
+                stack.enter_context(accepting_schema_map(sync_session_of(session)))
+                for layer in self.layers:
+                    enter(stack, layer, (context, session), run)
+                schemas.keep(sync_session_of(session))
+            get_service = None
+            if self.container is not None:
+                get_service = self.container.enter(stack, context, session, run)
+            with noting_leftovers():
+                yield get_service
