@@ -70,7 +70,8 @@ def test_eight_threads_and_a_writing_subscriber_share_a_new_file(tmp_path, caplo
 
     assert column(engine, "SELECT balance FROM accounts") == [count]
     assert column(engine, "SELECT count(*) FROM entries") == [count]
-    assert "locked" not in caplog.text
+    # On a loaded machine, the warning about a slow handler also quotes these words.
+    assert "Error: database is locked" not in caplog.text
     engine.dispose()
 
 
