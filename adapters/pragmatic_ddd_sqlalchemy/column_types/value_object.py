@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
-from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.ports.serialization import ValueCodec
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import long_text
@@ -55,7 +55,11 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
     cache_ok = True
 
     def __init__(self, codec: ValueCodec[T]) -> None:
-        check_type("codec", codec, ValueCodec)
+        if not isinstance(codec, ValueCodec):
+            raise TypeError(
+                f"codec = {safe_repr(codec)}: expected a ValueCodec, such as "
+                "pragmatic_ddd_orjson.ValueCodecs().codec(Address)"
+            )
         _check_immutable(codec.kind)
         super().__init__()
         self.codec = codec

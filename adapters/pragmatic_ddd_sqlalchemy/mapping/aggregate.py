@@ -20,7 +20,7 @@ from pragmatic_ddd_sqlalchemy.mapping.child_lists import (
 from pragmatic_ddd_sqlalchemy.mapping.columns import ColumnAssignment
 from pragmatic_ddd_sqlalchemy.mapping.defaults import Defaults
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
-from pragmatic_ddd_sqlalchemy.mapping.loaded_types import watch_time_zones
+from pragmatic_ddd_sqlalchemy.mapping.loaded_types import watch_rounding, watch_time_zones
 from pragmatic_ddd_sqlalchemy.mapping.value_objects import value_attribute
 from pragmatic_ddd_sqlalchemy.unmapped_fields import unmapped_attributes
 
@@ -55,6 +55,11 @@ def map_aggregate(
     check_type("children", children, Mapping)
     _check_mappable(root, table, AggregateRoot)
     for child, child_table in children.items():
+        if isinstance(child, type) and not issubclass(child, Entity):
+            raise TypeError(
+                f"children expects subclasses of Entity, got {child.__name__}: make it one, or "
+                f"store a tuple[{child.__name__}, ...] in a column of ValueObjectType"
+            )
         _check_mappable(child, child_table, Entity)
     if "version" not in table.c or not _is_integer(table.c.version):
         raise TypeError(
@@ -135,6 +140,7 @@ class _Plan:
             )
             defaults.listen(cls)
             watch_time_zones(cls, columns.attributes)
+            watch_rounding(cls, columns.attributes)
         for field in self.lists.values():
             sa.event.listen(getattr(field.parent, field.name), "bulk_replace", field.on_assignment)
 

@@ -7,7 +7,9 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.domain import Entity
 from pragmatic_ddd.domain.annotations import signature_of
+from pragmatic_ddd.domain.invariants import check_declarations
 from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd.domain.typed_ids import field_names
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
@@ -33,6 +35,7 @@ class ColumnAssignment:
     def add_field(self, name: str, annotation: FieldType) -> None:
         """Find the column or columns of a field."""
         path = f"{self.entity_class.__name__}.{name}"
+        _check_value_classes(path, annotation, seen=set())
         key = name if name in self.table.c else name.lstrip("_")
         if self._is_split(key, annotation):
             self.values[name] = self._layout(path, key, annotation)
@@ -109,6 +112,21 @@ class ColumnAssignment:
         if not nested and field != "id":
             fix += f'; if it need not be stored, declare __transient__ = ("{field}",)'
         return TypeError(f"{path} would not be stored: {fix}")
+
+
+def _check_value_classes(path: str, annotation: FieldType, seen: set[type]) -> None:
+    """Reject an entity or an invariant in a value object, at any depth."""
+    for cls in annotation.classes():
+        if issubclass(cls, Entity):
+            raise TypeError(
+                f"{path} holds the entity {cls.__name__} in a value object: store only its id, "
+                "or keep a list of children in their parent entity"
+            )
+        if cls not in seen:
+            seen.add(cls)
+            check_declarations(cls)
+            for name in field_names(cls):
+                _check_value_classes(f"{path}.{name}", field_type(cls, name), seen)
 
 
 def _check_part(layout: ValueLayout, column: sa.Column[Any]) -> None:

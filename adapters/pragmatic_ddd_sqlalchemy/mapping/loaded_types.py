@@ -11,6 +11,7 @@ from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
+from sqlalchemy.dialects.mysql.base import MySQLDialect
 
 from pragmatic_ddd.domain.typed_ids import field_names, id_class
 from pragmatic_ddd_sqlalchemy.column_types import (
@@ -45,6 +46,12 @@ _OTHER_CLASSES: Mapping[type, str] = {
     tuple: _CODEC,
     set: f"{_CODEC}, and use a frozenset",
     frozenset: _CODEC,
+}
+# For each type that is declared without a precision: what it keeps, and what to use instead.
+_MYSQL_ROUNDING: Mapping[str, tuple[str, str]] = {
+    "NUMERIC": ("whole numbers", "ExactDecimalType(precision, scale)"),
+    "DECIMAL": ("whole numbers", "ExactDecimalType(precision, scale)"),
+    "FLOAT": ("six digits", "sa.Double"),
 }
 _TYPE_FOR = {**_JSON_CLASSES, **_OTHER_CLASSES}
 _LOST_IN_JSON = (*_OTHER_CLASSES, collections.Counter, collections.defaultdict, collections.deque)
@@ -99,6 +106,28 @@ def watch_time_zones(entity_class: type, columns: Mapping[str, sa.Column[Any]]) 
                 )
 
     if times:
+        sa.event.listen(entity_class, "before_insert", check)
+        sa.event.listen(entity_class, "before_update", check)
+
+
+def watch_rounding(entity_class: type, columns: Mapping[str, sa.Column[Any]]) -> None:
+    """Warn about number types that round only on MySQL, which tests on SQLite do not show."""
+    numbers = [
+        column for column in columns.values() if isinstance(column.type, sa.Numeric | sa.Float)
+    ]
+
+    def check(_mapper: object, connection: sa.Connection, _entity: object) -> None:
+        if not isinstance(connection.dialect, MySQLDialect):
+            return
+        for column in numbers:
+            if rounding := _MYSQL_ROUNDING.get(column.type.compile(connection.dialect)):
+                precision, needed = rounding
+                warn_once(
+                    f"{column} rounds to {precision} on MySQL and MariaDB",
+                    f"migrate the column to the type {needed}",
+                )
+
+    if numbers:
         sa.event.listen(entity_class, "before_insert", check)
         sa.event.listen(entity_class, "before_update", check)
 
