@@ -176,6 +176,28 @@ def test_the_events_of_two_instances_are_stored_in_version_order(app):
     assert stored(app) == ([[1, 2]], [(1, 0), (2, 0)])
 
 
+def test_two_instances_cannot_store_events_with_the_same_version(app):
+    commit(app, Tab(id=1))
+    with app.unit_of_work() as work:
+        for amount in (1, 2):
+            work.session.execute(tabs.update().values(version=1))  # as if save did not check it
+            save(work, Tabs(work.session).find_by_id(1).note(amount))
+        with pytest.raises(ConcurrencyError, match="two instances of Tab 1"):
+            work.commit()
+
+    assert stored(app) == ([[]], [])
+
+
+def test_a_savepoint_rollback_undoes_a_removal(app):
+    with app.unit_of_work() as work:
+        tab = save(work, Tab(id=1))
+        with work.session.begin_nested() as savepoint:
+            work.remove(tab)
+            savepoint.rollback()
+
+        assert work.get(Tab, 1) is tab
+
+
 def test_deferred_events_and_timers_use_a_generated_id_and_removal_cancels_timers(app):
     tab = Tab(id=None)
     tab.collect_event_later(lambda: Opened(aggregate_id=tab.id))

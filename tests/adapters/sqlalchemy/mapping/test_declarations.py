@@ -138,6 +138,15 @@ def test_a_mistake_with_children_maps_nothing(fields, columns, message):
     assert [sa.inspect(cls, raiseerr=False) for cls in (root, Line)] == [None, None]
 
 
+@pytest.mark.parametrize("default", [{"default": 1}, {"server_default": "1"}])
+def test_the_columns_of_an_optional_value_cannot_have_a_default(default):
+    orders = orders_with()
+    orders.append_column(sa.Column("seats", sa.Integer, **default))
+
+    with pytest.raises(TypeError, match="without a default"):
+        map_aggregate(root_with(seats=Seats | None), orders)
+
+
 def test_invalid_arguments_are_named():
     root = root_with()
     orders = orders_with()
