@@ -56,7 +56,7 @@ async def worker():
 def undecorated():
     engine = sa.create_engine("sqlite:///shop.db")
     metadata = sa.MetaData()
-    app = Application.service("shop", engine, metadata=metadata)
+    app = Application.service("shop", engine, metadata=metadata, events=[Ping])
     metadata.create_all(engine)
     note("up")
     yield app

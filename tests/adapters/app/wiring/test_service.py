@@ -113,12 +113,10 @@ def test_the_typed_options_are_those_of_the_constructor():
     assert typing.get_type_hints(ServiceOptions) == optional
 
 
-def test_a_service_without_events_starts_quietly_and_leaves_sqlite_alone(
-    new_engine, tmp_path, caplog
-):
+def test_a_service_starts_quietly_and_leaves_sqlite_alone(new_engine, tmp_path, caplog):
     engine = new_engine(f"sqlite:///{tmp_path}/new.db")
     metadata = sa.MetaData()
-    app = Application.service("shop", engine, metadata=metadata)
+    app = Application.service("shop", engine, metadata=metadata, routers=[writer()])
     metadata.create_all(engine)
     with app:
         assert app.wait_until_idle(PATIENCE)
@@ -214,7 +212,7 @@ def test_a_second_service_needs_its_own_outbox_table(new_service, new_engine, da
     shop = new_service()
     commit(new_service(roles=[]), "waiting")
     with pytest.raises(ConfigurationError, match="its own outbox table"):
-        new_service("billing", routers=[]).start()
+        new_service("billing", routers=[], events=[Write]).start()
 
     table = outbox_table(sa.MetaData(), "billing_outbox")
     table.create(database)
@@ -289,6 +287,7 @@ def test_a_job_cannot_redeclare_a_field_of_the_library(new_service, field):
         ({"name": "my shop"}, "invalid name 'my shop'"),
         ({"group": 7}, "group = 7: expected a str"),
         ({"group": ""}, "group"),
+        ({"routers": []}, "no router's handler names one"),
         ({"router": []}, "unexpected keyword argument 'router'"),
     ],
 )
