@@ -49,6 +49,7 @@ def _check_counts(
     claim: int,
     dead_letter: int,
     begin: int,
+    poll: int = 0,
 ) -> None:
     database.store().backlog()  # a new connection checks its character set
     texts: dict[str, set[tuple[str, ...]]] = {}
@@ -67,7 +68,7 @@ def _check_counts(
         with statements_of(database.engine) as seen:
             claimed = store.claim_pending(batch_size=1000, lease=A_MINUTE)
         assert len(claimed) == size
-        assert len(seen) == claim + begin
+        assert len(seen) == poll + claim + begin
         texts.setdefault("claim_pending", set()).add(tuple(seen))
 
         store.release(claimed)
@@ -103,7 +104,8 @@ def test_the_number_of_statements_is_constant_on_postgresql(postgresql: OutboxDa
 
 
 def test_the_number_of_statements_is_constant_on_sqlite(sqlite: OutboxDatabase) -> None:
-    _check_counts(sqlite, insert_one=2, insert=2, claim=2, dead_letter=2, begin=1)
+    # A poll first reads in a transaction of its own, because a claim locks the whole file.
+    _check_counts(sqlite, insert_one=2, insert=2, claim=2, dead_letter=2, begin=1, poll=2)
 
 
 @pytest.mark.service("mariadb")
