@@ -119,9 +119,9 @@ class Spans:
         self,
         tracer: trace.Tracer,
         describe: Callable[[], SpanDescription],
-        expected: tuple[type[Exception], ...] = (),
+        is_expected: Callable[[BaseException], bool] = lambda _: False,
     ) -> Iterator[None]:
-        """Run a ``with`` block in a new span, which an ``expected`` exception does not fail."""
+        """Run a ``with`` block in a new span, which an expected exception does not fail."""
         span, token, failure = self.start(tracer, describe), None, None
         try:
             token = context.attach(trace.set_span_in_context(span))
@@ -130,7 +130,7 @@ class Spans:
         try:
             yield
         except BaseException as error:
-            failure = None if isinstance(error, expected) else error
+            failure = None if is_expected(error) else error
             raise
         finally:
             if token is not None:

@@ -15,7 +15,7 @@ from typing import TypeVar, cast
 from opentelemetry.trace import TracerProvider
 
 from pragmatic_ddd.application.arguments import check_port, check_type, safe_repr
-from pragmatic_ddd.application.durable.config import RetryLater
+from pragmatic_ddd.application.durable.config import is_postponement
 from pragmatic_ddd.application.outbox.encoding import HeaderSource, headers_from
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import check_synchronous
@@ -100,4 +100,4 @@ class Tracing:
         if (tracer := self._spans.tracer()) is None:
             return nullcontext()
         describe = partial(batch_span, manager, subscriber, events)
-        return self._spans.current(tracer, describe, expected=(RetryLater,))
+        return self._spans.current(tracer, describe, is_expected=is_postponement)

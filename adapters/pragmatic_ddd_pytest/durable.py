@@ -20,8 +20,8 @@ from pragmatic_ddd.application.durable.config import (
     MAX_BATCH_SIZE,
     MAX_DELAY,
     Retry,
-    RetryLater,
     backoff_of,
+    is_postponement,
 )
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor, Item
 from pragmatic_ddd.application.durable.subscribers import (
@@ -69,7 +69,8 @@ class FailedAttempt:
         subscriber: The subscriber's name.
         event: The event.
         error: What the handler or its condition raised.
-        attempt: The number of the attempt, from 1. ``RetryLater`` and ``pause_on`` use none.
+        attempt: The number of the attempt, from 1. ``pause_on`` and an uncounted ``RetryLater``
+            use none.
         retry_in: The backoff, or ``None`` for a dead letter.
     """
 
@@ -170,7 +171,7 @@ class DurableDeliveries:
             if not self.failures:
                 break
             for failure in self.failures:
-                if not isinstance(failure.error, RetryLater):
+                if not is_postponement(failure.error):
                     return failure
             self.now += max(failure.retry_in or dt.timedelta() for failure in self.failures)
             self.failures = []
@@ -197,7 +198,7 @@ class DurableDeliveries:
         errors = self._errors + self._batch_errors
         self._errors = []
         self._batch_errors = []
-        return next((error for error in errors if not isinstance(error, RetryLater)), None)
+        return next((error for error in errors if not is_postponement(error)), None)
 
     def check_handled(self, progress: EventProgress, events: Sequence[AwaitedEvent]) -> None:
         """Raise the error with which ``wait_until_handled`` would end, if any."""

@@ -11,9 +11,8 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
-from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT_ADVICE
+from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import refuse_commit
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import _GUARD, IN_TEST_TRANSACTION
 
 
@@ -102,9 +101,9 @@ def handler_commits_rejected() -> Iterator[None]:
             return
         if not guard.is_open or guard in rejected:
             rejected.append(guard)
-            raise UnitOfWorkError(
+            raise refuse_commit(
                 "the handler must not commit: its changes are committed when the event is marked "
-                f"as handled. {ALLOW_COMMIT_ADVICE}"
+                "as handled"
             )
 
     with listening_to_sessions({"before_commit": check}):

@@ -13,8 +13,8 @@ import datetime as dt
 import enum
 import time
 from abc import abstractmethod
-from collections.abc import Collection, Mapping, Sequence
-from typing import Final, Protocol
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Final, Protocol
 
 import attrs
 
@@ -92,6 +92,29 @@ class ClaimedDelivery:
         return self.takeovers > 1
 
 
+@attrs.frozen
+class OpenMark:
+    """A DONE mark in a handler's transaction, for which the library has not sent a COMMIT.
+
+    Attributes:
+        delivery: The marked delivery.
+        delete_inbox_row: Deletes the row that was inserted with the mark, if any. It takes a
+            connection, whose type only the store knows.
+    """
+
+    delivery: ClaimedDelivery
+    delete_inbox_row: Callable[[Any], object] | None = None
+
+
+def describe_early_commit(error: str) -> str:
+    """Return the error of an attempt whose open mark was stored."""
+    return (
+        "a statement such as TRUNCATE or COMMIT has committed the handler's transaction early, so "
+        "some of its writes may be stored. Check them before a replay, and give such code its own "
+        f"session. The attempt then failed with {error}"
+    )
+
+
 @attrs.frozen(kw_only=True)
 class DeliveryResult:
     """A failed attempt that is not recorded yet.
@@ -105,6 +128,9 @@ class DeliveryResult:
         is_gap: Whether it waits for an earlier event, which may be queued behind it.
         failed_at: When it failed, on the monotonic clock.
         saga_key: The id of the saga instance that it was for, if any.
+        open_marks: The attempt's marks of its queue's next deliveries. If a statement has committed
+            them early, the release restores those deliveries as dead letters.
+        is_committed_early: Whether that is already known, and reported.
     """
 
     status: DeliveryStatus
@@ -115,6 +141,8 @@ class DeliveryResult:
     is_gap: bool = False
     failed_at: float = 0.0
     saga_key: str | None = None
+    open_marks: Sequence[OpenMark] = ()
+    is_committed_early: bool = False
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -294,6 +322,13 @@ class IDeliveryStore(Protocol):
         deliveries: Sequence[ClaimedDelivery],  # noqa: ARG002  # for implementations
     ) -> bool:
         """Return whether one of these was skipped after its claim. By default, none can be."""
+        return False
+
+    def is_any_done(
+        self,
+        deliveries: Sequence[ClaimedDelivery],  # noqa: ARG002  # for implementations
+    ) -> bool:
+        """Return whether one of these is DONE without a takeover. By default, none is found."""
         return False
 
     @abstractmethod

@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime as dt
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import TypeAlias
 
@@ -9,10 +10,12 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.durable.config import RetryLater
+from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
-from pragmatic_ddd.ports.deliveries import ClaimedDelivery
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery, OpenMark
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.errors import is_aborted_by_peer
@@ -72,6 +75,8 @@ class DeliveryTransaction:
             nonlocal new_events
             self.complete(connection, deliveries)
             new_events = [event for event in events if self._is_new(connection, event)]
+            if (call := current_call.get()) is not None:
+                call.open_marks = self._open_marks(deliveries, new_events)
 
         def handle_new_events(work: Work) -> None:
             if new_events:
@@ -83,8 +88,24 @@ class DeliveryTransaction:
         """Record an event in the inbox, if there is one."""
         if self.inbox is None:
             return True
-        row = {"subscriber": self.inbox_name, "message_id": event.event_id}
-        return self.inbox.insert(connection, row)
+        return self.inbox.insert(connection, self._inbox_key(event))
+
+    def _open_marks(self, deliveries: Deliveries, new_events: Events) -> list[OpenMark]:
+        """Describe what to undo if a statement commits early, and the handler then fails."""
+        if self.inbox is None:
+            return [OpenMark(delivery) for delivery in deliveries]
+        deletions = {
+            message.message_id: functools.partial(self.inbox.delete, key=self._inbox_key(event))
+            for event in new_events
+            if (message := origin_of(event)) is not None
+        }
+        return [
+            OpenMark(delivery, deletions.get(delivery.message.message_id))
+            for delivery in deliveries
+        ]
+
+    def _inbox_key(self, event: DomainEvent) -> dict[str, str]:
+        return {"subscriber": self.inbox_name, "message_id": event.event_id}
 
 
 @contextlib.contextmanager

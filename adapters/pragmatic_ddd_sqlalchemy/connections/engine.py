@@ -333,11 +333,16 @@ def check_same_database(engine: sa.Engine, store_engine: sa.Engine) -> None:
 
 def is_autocommit(connection: sa.Connection) -> bool:
     """Return whether SQLAlchemy or the driver has put the connection in AUTOCOMMIT."""
-    level = connection.get_execution_options().get("isolation_level")
+    return chosen_isolation_level(connection) == "AUTOCOMMIT" or _driver_commits(connection)
+
+
+def chosen_isolation_level(connection: sa.Connection) -> str | None:
+    """Return the level that was given to the connection or its engine, if any."""
+    level: str | None = connection.get_execution_options().get("isolation_level")
     if level is None:
         # Set by create_engine(isolation_level=…); SQLAlchemy has no public name for it.
         level = getattr(connection.dialect, "_on_connect_isolation_level", None)
-    return level == "AUTOCOMMIT" or _driver_commits(connection)
+    return level
 
 
 def displayed_url(engine: sa.Engine) -> str:

@@ -11,12 +11,17 @@ from collections.abc import Callable
 from contextvars import ContextVar
 
 import sqlalchemy as sa
+from sqlalchemy.dialects.mysql.base import MySQLDialect
 from sqlalchemy.engine.interfaces import DBAPIConnection
-from sqlalchemy.exc import OperationalError, SQLAlchemyError
+from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.pool import ConnectionPoolEntry
+
+from pragmatic_ddd_sqlalchemy.connections.engine import chosen_isolation_level
+from pragmatic_ddd_sqlalchemy.errors import server_code
 
 _logger = logging.getLogger(__name__)
 
+_TRANSACTION_IN_PROGRESS = 1568  # an error of MySQL and MariaDB
 _HOOKED = "_pragmatic_ddd_resets_safely"
 # The connection whose reset has just failed. Its check-in follows in the same call.
 _not_reset: ContextVar[DBAPIConnection | None] = ContextVar("not_reset", default=None)
@@ -44,6 +49,26 @@ def set_isolation_level(connection: sa.Connection, level: str) -> None:
     except Exception as error:
         connection.invalidate(error)
         raise OperationalError(None, None, error, connection_invalidated=True) from error
+
+
+def prefer_read_committed(connection: sa.Connection) -> bool:
+    """Replace MySQL's default level for the next transaction, unless the user has chosen a level.
+
+    Returns:
+        ``False`` if it is too late, because a listener has begun that transaction on the server.
+    """
+    if not isinstance(connection.dialect, MySQLDialect) or chosen_isolation_level(connection):
+        return True
+    if connection.default_isolation_level != "REPEATABLE READ":  # chosen on the server
+        return True
+    try:
+        # Unlike the execution option, this is a single statement, and needs no reset.
+        connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+    except DBAPIError as error:
+        if server_code(error) != _TRANSACTION_IN_PROGRESS:
+            raise
+        return False
+    return True
 
 
 def _reset(reset: Callable[[DBAPIConnection], None], connection: DBAPIConnection) -> None:

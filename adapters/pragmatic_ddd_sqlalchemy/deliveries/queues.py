@@ -33,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
     revoked_index,
     revoked_token,
 )
+from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits, report_lost_claim
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import has_place
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
@@ -122,6 +123,7 @@ class QueueRows:
 
     def __init__(self, tables: DurableTables) -> None:
         self._deliveries = tables.deliveries
+        self._early_commits = EarlyCommits(tables)
         queues = BatchSql(tables.queues)
         deliveries = BatchSql(tables.deliveries)
         self._lock = queues.select(QueueRow, by="queue_key", skip_locked=True)
@@ -295,7 +297,10 @@ class QueueRows:
         to_wake = {key for keys in waiting.values() for key in keys}
         locked, busy = self.lock(connection, {claim.key for claim in claims} | to_wake)
         own = [claim for claim in claims if _holds(claim, locked)]
-        unrecorded = self._record(connection, group.now, own)
+        for claim in claims:
+            if claim.key not in busy and not _holds(claim, locked):
+                report_lost_claim(claim)
+        unrecorded = self._record(connection, group.now, own, locked)
         changed = {key for key in to_wake if key in locked and not locked[key]["claim_token"]}
         finished = {}
         for claim in own:
@@ -403,7 +408,11 @@ class QueueRows:
         self._make_due.execute(connection, [{**queue, **unclaimed} for queue in queues])
 
     def _record(
-        self, connection: sa.Connection, now: dt.datetime, claims: Sequence[ClaimedQueue]
+        self,
+        connection: sa.Connection,
+        now: dt.datetime,
+        claims: Sequence[ClaimedQueue],
+        queues: Mapping[str, QueueRow],
     ) -> set[ClaimedQueue]:
         """Record results. Return the claims of which another transaction has locked a delivery."""
         owners = {
@@ -412,6 +421,11 @@ class QueueRows:
             if (count := claim.unmarked or int(claim.result is not None))
             for delivery in claim.deliveries[claim.finished : claim.finished + count]
         }
+        marks = {}
+        for claim in claims:
+            for mark in claim.result.open_marks if claim.result else ():
+                marks[mark.delivery.id] = mark
+                owners[mark.delivery.id] = (claim, mark.delivery)
         ids = [DeliveryId(id=row_id) for row_id in owners]
         rows = {row["id"]: row for row in self._lock_deliveries.fetch(connection, ids)}
         not_locked = [key for key in ids if key["id"] not in rows]
@@ -419,12 +433,19 @@ class QueueRows:
         failures = []
         for row in rows.values():
             claim, delivery = owners[row["id"]]
-            if claim in busy or row["seq"] is None:  # a commit that raised may have succeeded
+            if claim in busy:
                 continue
-            if claim.result is None:
+            if row["seq"] is None:
+                if delivery.id not in marks:  # a commit that raised may have succeeded
+                    continue
+                mark = marks[delivery.id]
+                result = self._early_commits.restore(connection, claim, queues[claim.key], mark)
+                if result is not None:
+                    failures.append(_failure(connection, now, row, result))
+            elif claim.result is None:
                 parameters = _identity_of(delivery)
                 self._complete_one.on(connection).execute(connection, parameters)
-            else:
+            elif delivery is claim.deliveries[claim.finished]:
                 failures.append(_failure(connection, now, row, claim.result))
         self._fail.execute(connection, failures)
         return busy

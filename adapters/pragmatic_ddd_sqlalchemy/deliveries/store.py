@@ -28,6 +28,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.claims import Claimer
 from pragmatic_ddd_sqlalchemy.deliveries.deduplication import Deduplicator
 from pragmatic_ddd_sqlalchemy.deliveries.drained_queues import DrainedQueues, may_be_drained
+from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits
 from pragmatic_ddd_sqlalchemy.deliveries.failure_streaks import consecutive_failures
 from pragmatic_ddd_sqlalchemy.deliveries.lone_events import LoneEvents
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair, Wake
@@ -218,6 +219,10 @@ class SqlAlchemyDeliveryStore:
         statuses = self._transactions.read(lambda connection: connection.scalars(query).all())
         return DeliveryStatus.SKIPPED in statuses
 
+    def is_any_done(self, deliveries: Sequence[ClaimedDelivery]) -> bool:
+        check = functools.partial(EarlyCommits(self._tables).is_any_done, deliveries=deliveries)
+        return self._transactions.read(check)
+
     def complete(self, deliveries: Sequence[ClaimedDelivery]) -> None:
         # A batch must be rolled back if only some of its deliveries are still held.
         run = self._transactions.single if len(deliveries) == 1 else self._transactions.write
@@ -398,7 +403,7 @@ class SqlAlchemyDeliveryStore:
     def _refund_attempts(self, queues: Sequence[ClaimedQueue]) -> None:
         """Do not count failures during an outage: a handler may have used a session of its own."""
         for queue in queues:
-            if (result := queue.result) is None or not result.counted:
+            if (result := queue.result) is None or not result.counted or result.is_committed_early:
                 continue
             if self._outages.occurred_within(
                 time.monotonic() - result.failed_at + _BACKOFF_SECONDS

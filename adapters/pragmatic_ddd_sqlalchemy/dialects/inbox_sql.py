@@ -123,6 +123,10 @@ class InboxSql:
                 return False
             raise
 
+    def delete(self, connection: sa.Connection, key: Mapping[str, str]) -> None:
+        """Undo ``insert``, so that a replay of the event is not dropped as a duplicate."""
+        connection.execute(sa.delete(self.table).filter_by(**key))
+
     def wait_for_standby_at_commit(self, connection: sa.Connection, subscriber: str) -> None:
         """Write to the WAL without changing the table; see ``connections.replication``.
 

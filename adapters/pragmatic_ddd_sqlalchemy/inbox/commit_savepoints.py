@@ -16,16 +16,26 @@ import attrs
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.inbox.commit_warnings import OWN_SESSION_ADVICE
 from pragmatic_ddd_sqlalchemy.session.root_locks import keep_loaded_versions
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
-# A key in ``Session.info``. An application sets it for a subscriber with ``allow_commit=True``.
+# A key in ``Session.info``. It has the ``CommitWarnings`` of a subscriber with ``allow_commit=True``.
 ALLOW_COMMIT = "pragmatic_ddd.allow_commit"
-ALLOW_COMMIT_ADVICE = "To call code that commits, declare the subscriber with allow_commit=True"
+ALLOW_COMMIT_ADVICE = f"{OWN_SESSION_ADVICE}. Use allow_commit=True only for short CRUD helpers"
 
 _METHODS = ("begin", "commit", "rollback")
+
+
+def refuse_commit(problem: str) -> UnitOfWorkError:
+    """Return the error for a handler's commit, and keep its delivery from being retried."""
+    error = UnitOfWorkError(f"{problem}. {ALLOW_COMMIT_ADVICE}")
+    if (call := current_call.get()) is not None:
+        call.commit_refusal = error
+    return error
 
 
 @contextlib.contextmanager
@@ -43,8 +53,9 @@ def commits_as_savepoints(session: Session) -> Iterator[None]:
     own = {name: attributes[name] for name in _METHODS if name in attributes}
     attributes.update({name: getattr(savepoints, name) for name in _METHODS})
     try:
-        yield
-        savepoints.check_not_ended()
+        with savepoints.until_return:
+            yield
+            savepoints.check_not_ended()
     finally:
         for name in _METHODS:
             del attributes[name]
@@ -59,7 +70,9 @@ class _Savepoints:
     root: SessionTransaction | None
     begin_in_session: Callable[..., SessionTransaction]
     nested: bool = False  # AsyncSession expects this attribute of a transaction
+    until_return: contextlib.ExitStack = attrs.Factory(contextlib.ExitStack)
     _has_savepoint: bool = False
+    _has_committed: bool = False
 
     @property
     def is_active(self) -> bool:
@@ -83,6 +96,9 @@ class _Savepoints:
 
     def commit(self) -> None:
         self._release()
+        if not self._has_committed:
+            self._has_committed = True
+            self.until_return.enter_context(self.session.info[ALLOW_COMMIT].after_first_commit())
         if self.session.expire_on_commit:
             self._expire_all()
         self.open()

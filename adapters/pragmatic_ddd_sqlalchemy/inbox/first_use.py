@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
-from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT_ADVICE
+from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT_ADVICE, refuse_commit
 
 # No event precedes a checkout, but each goes through one of the first two. The third creates
 # savepoints, whose rollback must not undo the deferred work.
@@ -58,9 +58,9 @@ def on_first_use(
 
 def _begin_savepoint(begin: Callable[..., object], nested: bool = False) -> object:  # noqa: FBT001, FBT002  # Session.begin's signature
     if not nested:
-        raise UnitOfWorkError(
+        raise refuse_commit(
             "the handler must not begin a transaction: remove session.begin(), because its changes "
-            f"are committed when it returns. {ALLOW_COMMIT_ADVICE}"
+            "are committed when it returns"
         )
     return begin(nested=True)
 

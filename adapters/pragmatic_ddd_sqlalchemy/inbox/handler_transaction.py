@@ -31,6 +31,7 @@ from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd.ports.inbox import Handling
 from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
+from pragmatic_ddd_sqlalchemy.connections.isolation import prefer_read_committed
 from pragmatic_ddd_sqlalchemy.connections.replication import shows_unreplicated_commits
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     check_not_aborted,
@@ -55,6 +56,7 @@ from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import (
     ALLOW_COMMIT,
     ALLOW_COMMIT_ADVICE,
     commits_as_savepoints,
+    refuse_commit,
 )
 from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
 from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
@@ -326,6 +328,7 @@ class _Guard:
     _connection: sa.Connection | None = None
     _is_abort_check_deferred: bool = False
     _has_executed_since: bool = False
+    _has_committed_unconnected: bool = False
     _begun: tuple[object, ...] = ()
     _others: list[sa.Connection] = attrs.field(factory=list)
 
@@ -333,7 +336,9 @@ class _Guard:
         self.session.info[_GUARD] = self
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if self._has_committed_unconnected and self.call and isinstance(error, UnitOfWorkError):
+            self.call.commit_refusal = error  # ``on_first_use`` refuses such a commit afterwards
         self._until_exit.close()
         self.session.info.pop(_GUARD, None)
         connection, self._connection = self._connection, None
@@ -390,6 +395,7 @@ class _Guard:
         """Note that the session has begun a transaction on a connection."""
         if self._connection is None:
             self.watch.start(Step.AFTER_BEGIN)
+            self._avoid_stale_reads(begun)
         elif begun.engine is not self._connection.engine and begun not in self._others:
             self._others.append(begun)
             _add_listener(begun, "before_cursor_execute", _reject_write)
@@ -400,6 +406,24 @@ class _Guard:
                 self.check_call()
             _add_listener(begun, "commit", self.check)
             self._until_exit.callback(_remove_listener, begun, "commit", self.check)
+
+    def _avoid_stale_reads(self, connection: sa.Connection) -> None:
+        """Code that commits expects a new snapshot afterwards, which a savepoint does not give."""
+        info = self.session.info
+        is_needed = ALLOW_COMMIT in info and not info.get(IN_TEST_TRANSACTION)
+        if is_needed and not prefer_read_committed(connection):
+            info[ALLOW_COMMIT].warn_of_old_snapshot()
+
+    def after_commit(self) -> None:
+        """Note that the session has committed its transaction or a savepoint."""
+        if self.is_open:
+            self.watch.start(Step.HANDLER)  # the application's listeners have no time limit either
+        if self.call is None or self.session.in_nested_transaction():
+            return
+        if self.is_open:
+            self.call.note_commit()  # in a test's transaction, ``check`` sees no COMMIT
+        elif self.watch.step is Step.HANDLER:
+            self._has_committed_unconnected = True
 
     def check(self, connection: sa.Connection) -> None:
         """Reject the commit unless the guard is open.
@@ -418,9 +442,8 @@ class _Guard:
 
     def _check_commit(self, connection: sa.Connection) -> None:
         if not self.is_open:
-            raise UnitOfWorkError(
-                "the handler must not commit: its changes are committed when it returns. "
-                + ALLOW_COMMIT_ADVICE
+            raise refuse_commit(
+                "the handler must not commit: its changes are committed when it returns"
             )
         self.watch.start(Step.COMMIT)  # the handler's changes have been flushed
         if self._is_abort_check_deferred and not self._has_executed_since:
@@ -445,8 +468,8 @@ def _after_begin(session: Session, _: object, connection: sa.Connection) -> None
 
 
 def _after_commit(session: Session) -> None:
-    if (guard := session.info.get(_GUARD)) is not None and guard.is_open:
-        guard.watch.start(Step.HANDLER)  # the application's listeners have no time limit either
+    if (guard := session.info.get(_GUARD)) is not None:
+        guard.after_commit()
 
 
 def _reject_write(

@@ -15,18 +15,21 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 
 from pragmatic_ddd.application.durable.call_stacks import CallStack
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.errors import ClaimLostError, HandlerTimeoutError
+from pragmatic_ddd.ports.deliveries import OpenMark
 
 _logger = logging.getLogger(__name__)
 
 # How long a cancelled task may take to clean up.
 _CANCEL_SECONDS = 2.0
+
+UNDONE_COMMIT = "its commit() was rolled back too, because of allow_commit=True"
 
 Callback = Callable[[], object]
 
@@ -39,6 +42,9 @@ class HandlerCall:
         settled: Gets a result once the call has ended or is abandoned.
         interruption: Why the call was interrupted, if it was.
         is_committing: Whether its COMMIT may have been sent.
+        open_marks: The DONE marks that it has written, until their COMMIT may have been sent.
+        has_savepoint_commit: Whether a failure now would undo a ``commit()`` of the handler.
+        commit_refusal: The error for a commit that the handler has tried, even if it was caught.
         executor_probe: After a cancellation, it is set once the event loop has a free thread.
         max_wait_before_handler: A longer pause, in seconds, forfeits its turn in a rate limit.
     """
@@ -48,6 +54,9 @@ class HandlerCall:
         self.settled: Future[None] = Future()
         self.interruption: Exception | None = None
         self.is_committing = False
+        self.open_marks: Sequence[OpenMark] = ()
+        self.has_savepoint_commit = False
+        self.commit_refusal: Exception | None = None
         self.is_abandoned = False
         self.has_ended = False
         self.executor_probe: threading.Event | None = None
@@ -108,6 +117,12 @@ class HandlerCall:
         with self._lock:
             self.check()
             self.is_committing = True
+            self.note_commit()
+
+    def note_commit(self) -> None:
+        """Note that the library may have committed, so that a later failure undoes nothing."""
+        self.open_marks = ()
+        self.has_savepoint_commit = False
 
     def on_interrupt(self, cancel: Callback) -> contextlib.AbstractContextManager[None]:
         """Call ``cancel`` if the call is interrupted during the block. It must not block."""

@@ -145,20 +145,31 @@ def backoff_of(retry: Retry) -> Backoff:
 
 # Its name begins a delivery's last_error. A stored format: see ADR 0040.
 class RetryLater(Exception):  # noqa: N818  # a request, not an error
-    """Raised by a durable subscriber to be called again later, without using an attempt.
+    """Raised by a durable subscriber to be called again later.
 
     Its writes are rolled back, and the later events of the aggregate wait.
 
     Attributes:
         after: The delay. A negative one counts as zero.
+        counted: Whether it is a failure that uses an attempt, so that ``Retry(attempts=...)``
+            limits it. By default, it uses none, and can repeat without limit.
     """
 
-    def __init__(self, after: dt.timedelta) -> None:
+    counted: bool = False  # for a subclass that does not call this constructor
+
+    def __init__(self, after: dt.timedelta, *, counted: bool = False) -> None:
+        check_type("RetryLater's counted", counted, bool)
         check_type("RetryLater's after", after, dt.timedelta)
         if after > MAX_DELAY:
             raise ValueError(f"after must be at most {MAX_DELAY.days} days, got {after}")
         super().__init__(after)
         self.after = max(after, dt.timedelta())
+        self.counted = counted
 
     def __str__(self) -> str:
         return f"the handler asked to be called again in {self.after}"
+
+
+def is_postponement(error: BaseException) -> bool:
+    """Return whether an exception is a ``RetryLater`` that does not count as a failure."""
+    return isinstance(error, RetryLater) and not error.counted

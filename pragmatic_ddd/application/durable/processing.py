@@ -6,11 +6,13 @@
     pause_on, an outage                         retry          no
     RetryLater, an unknown event version        retry          no
     give_up_on, an invalid payload              dead letter    yes
+    a refused commit, an early commit           dead letter    yes
+    RetryLater(counted=True)                    retry policy   yes
     any other exception, a repeated crash       retry policy   yes
     no turn in the rate limit, a skip           none           no
 
-The first line applies to a whole batch. After any other failure, a batch is split in halves until
-the failing event is alone. A timeout also makes the handler's later batches smaller.
+The first line and an early commit apply to a whole batch. After any other failure, a batch is split
+in halves until the failing event is alone. A timeout also makes later batches smaller.
 
 A crash does not show which event has caused it. Events that were taken over twice are *suspects*: a
 process runs one at a time and records its start, and only a crash after that uses an attempt.
@@ -29,8 +31,8 @@ from typing import NamedTuple
 
 import attrs
 
-from pragmatic_ddd.application.durable.calls import Callback, HandlerCall
-from pragmatic_ddd.application.durable.config import Retry, RetryLater
+from pragmatic_ddd.application.durable.calls import UNDONE_COMMIT, Callback, HandlerCall
+from pragmatic_ddd.application.durable.config import Retry, RetryLater, is_postponement
 from pragmatic_ddd.application.durable.handler_outages import HandlerOutages
 from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
@@ -56,6 +58,7 @@ from pragmatic_ddd.errors import (
     HandlerTimeoutError,
     InboxUnavailableError,
     OutboxStoreError,
+    UnitOfWorkError,
     UnknownEventTypeError,
 )
 from pragmatic_ddd.ports.deliveries import (
@@ -64,6 +67,7 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryResult,
     DeliveryStatus,
     IDeliveryStore,
+    describe_early_commit,
 )
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -303,11 +307,46 @@ class _Attempt:
         if self.handler.saga_key is not None:
             with contextlib.suppress(Exception):  # the call has then failed with the same error
                 self.saga_key = str(self.handler.saga_key(events[batch[0]]))
-        self._handle_failure(batch, error)
+        self._handle_failed_call(batch, error, call)
         if isinstance(error, InboxUnavailableError) and (result := batch[0].queue.result):
             self.processor.outages.record(self.handler, started_at, result.retry_in)
         else:
             self.processor.outages.clear(self.handler)
+
+    def _handle_failed_call(
+        self, batch: Sequence[Item], error: Exception, call: HandlerCall
+    ) -> None:
+        """Handle a failure, whose result also depends on what the handler did with its session."""
+        is_committed_early = self._is_committed_early(call, error)
+        if is_committed_early:
+            failure = UnitOfWorkError(describe_early_commit(error_line(error)))
+            failure.__cause__ = error
+            for item in batch:
+                self.fail(item, failure, attrs.evolve(_DEAD_LETTER, is_committed_early=True), call)
+        elif call.commit_refusal is not None and len(batch) == 1:
+            self.fail(batch[0], call.commit_refusal, _DEAD_LETTER, call)
+        elif is_committed_early is None and len(batch) > 1:
+            # Not split, because the halves' results would not have this call's marks.
+            for item in batch:
+                if item.queue.result is None:
+                    self.fail(item, error, self.waiting(item.delivery), call)
+        else:
+            self._handle_failure(batch, error, call)
+
+    def _is_committed_early(self, call: HandlerCall, error: Exception) -> bool | None:
+        """Return whether a failed call's marks are stored, or ``None`` to let the release check."""
+        if not call.open_marks:
+            return False
+        if isinstance(error, InboxUnavailableError):
+            return None
+        marked = [mark.delivery for mark in call.open_marks]
+        check = functools.partial(self.processor.store.is_any_done, marked)
+        try:
+            return self.subscriber.workers.blocking(check)
+        except OutboxStoreError as store_error:
+            level = failure_level(store_error, otherwise=logging.DEBUG)
+            _logger.log(level, "cannot check for an early commit: %s", store_error)
+            return None
 
     def _reduce_batch_size(self, timed_out_size: int) -> None:
         self.handler.batch_limit.record_timeout(timed_out_size)
@@ -319,10 +358,15 @@ class _Attempt:
             self.handler.batch_limit.size,
         )
 
-    def fail(self, item: Item, error: Exception, result: DeliveryResult) -> None:
+    def fail(
+        self, item: Item, error: Exception, result: DeliveryResult, call: HandlerCall | None = None
+    ) -> None:
         text = "".join(traceback.format_exception(error))
         # A saga notes which event has failed, if that is not the delivered one.
         notes = getattr(error, "__notes__", ()) if self.saga_key else ()
+        if not result.is_committed_early:
+            notes = (*notes, *_commit_notes(call))
+        marks = call.open_marks if call else ()
         item.queue.result = attrs.evolve(
             result,
             error="; ".join([_stored_error(error), *notes]),
@@ -330,8 +374,9 @@ class _Attempt:
             is_gap=isinstance(error, EventGapError),
             failed_at=time.monotonic(),
             saga_key=self.saga_key,
+            open_marks=[mark for mark in marks if mark.delivery.queue_key == item.queue.key],
         )
-        if not isinstance(error, RetryLater):
+        if not is_postponement(error):
             self._report(item.delivery, error, item.queue.result)
         self.processor.on_failure(item, error)
 
@@ -432,31 +477,39 @@ class _Attempt:
             for item in batch:
                 item.queue.finished += 1
 
-    def _handle_failure(self, batch: Sequence[Item], error: Exception) -> None:
+    def _handle_failure(
+        self, batch: Sequence[Item], error: Exception, call: HandlerCall | None = None
+    ) -> None:
         retry = self.handler.retry
         first = batch[0]
         if self._uncounted(first.delivery, error) is not None:
             for item in batch:
                 if item.queue.result is None and (result := self._uncounted(item.delivery, error)):
-                    self.fail(item, error, result)
+                    self.fail(item, error, result, call)
         elif len(batch) > 1:
-            is_expected = isinstance(error, (RetryLater, *self.handler.conflicts))
+            is_expected = is_postponement(error) or isinstance(error, self.handler.conflicts)
             _logger.log(
                 logging.DEBUG if is_expected else logging.WARNING,
                 "subscriber %r: a batch of %d events failed, and is split: %s",
                 self.subscriber.name,
                 len(batch),
-                error_line(error),
+                "; ".join([error_line(error), *_commit_notes(call)]),
             )
             self._run_halves(batch)
         elif isinstance(error, RetryLater):
-            self.fail(first, error, _retrying(max(error.after, _MIN_RETRY_LATER)))
+            self.fail(first, error, self._requested_retry(first.delivery, error), call)
         elif isinstance(error, retry.give_up_on) or is_unplaced(
             error, first.delivery.message.message_id
         ):
-            self.fail(first, error, _DEAD_LETTER)
+            self.fail(first, error, _DEAD_LETTER, call)
         else:
-            self.fail(first, error, self.counted(first.delivery))
+            self.fail(first, error, self.counted(first.delivery), call)
+
+    def _requested_retry(self, delivery: ClaimedDelivery, request: RetryLater) -> DeliveryResult:
+        if request.counted and delivery.attempts + 1 >= self.handler.retry.attempts:
+            return _DEAD_LETTER
+        delay = max(request.after, _MIN_RETRY_LATER)
+        return attrs.evolve(_retrying(delay), counted=request.counted)
 
     def _run_halves(self, batch: Sequence[Item]) -> None:
         for half in (batch[: len(batch) // 2], batch[len(batch) // 2 :]):
@@ -543,12 +596,19 @@ _DEAD_LETTER = DeliveryResult(status=DeliveryStatus.FAILED, counted=True)
 
 
 def _stored_error(error: Exception) -> str:
-    """Begin every ``RetryLater`` with that name, by which readers of the row recognize it."""
+    """Begin only an uncounted ``RetryLater`` with the prefix by which readers recognize it."""
     prefix = f"{RetryLater.__name__}:"  # A stored format: see ADR 0040.
     line = error_line(error)
+    if isinstance(error, RetryLater) and error.counted:
+        cause = f", after {error_line(error.__cause__)}" if error.__cause__ else ""
+        return f"RetryLater(counted=True): {line.removeprefix(prefix).lstrip()}{cause}"
     if isinstance(error, RetryLater) and not line.startswith(prefix):
         return f"{prefix} {line}"
     return line
+
+
+def _commit_notes(call: HandlerCall | None) -> list[str]:
+    return [UNDONE_COMMIT] if call is not None and call.has_savepoint_commit else []
 
 
 def _retrying(delay: dt.timedelta) -> DeliveryResult:

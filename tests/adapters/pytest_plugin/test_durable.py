@@ -248,6 +248,8 @@ def test_an_async_application_retries_on_the_tests_loop(app, database, rolls_bac
     app = an_app(engine, middleware=[contextlib.nullcontext] * rolls_back)
     outbox = outbox_tester(app)
 
+    mistakes = ["commit"]
+
     async def is_wanted(event):
         return event.aggregate_id == "o-1"
 
@@ -255,6 +257,9 @@ def test_an_async_application_retries_on_the_tests_loop(app, database, rolls_bac
     async def pack(event: OrderPaid, session: AsyncSession, context: MessageContext):
         session.add(a_packed_parcel(event))
         if context.attempt == 1:
+            raise ConnectionError
+        if mistakes:
+            mistakes.clear()
             await session.commit()
 
     async def run(function):
@@ -267,11 +272,14 @@ def test_an_async_application_retries_on_the_tests_loop(app, database, rolls_bac
                 connection = await stack.enter_async_context(engine.connect())
                 await connection.begin()
                 outbox.join(connection)
-            with pytest.raises(UnitOfWorkError, match="must not commit"):
+            with pytest.raises(ConnectionError):
                 await outbox.deliver_async(paid("o-1"), paid("o-2"))
             with pytest.raises(RuntimeError, match=r"await outbox.advance_async\(\)"):
                 outbox.advance(SECOND)
-            assert_events(await outbox.advance_async(SECOND), [packed()])
+            with pytest.raises(UnitOfWorkError, match="must not commit"):
+                await outbox.advance_async(SECOND)
+            assert await outbox.replay_async("packing") == 1
+            assert_events(await outbox.advance_async(SECOND, raise_errors=False), [packed()])
 
     with asyncio.Runner() as runner:
         try:

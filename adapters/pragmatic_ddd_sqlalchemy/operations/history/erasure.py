@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import UnfinishedWorkError
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
@@ -104,6 +105,9 @@ class Erasure:
             if found.outbox or found.archived:
                 self.transactions.write(self._wait_for_loaders)
             self._skip_deliveries(found.deliveries)
+            early_commits = EarlyCommits(self.search.timers.tables)
+            for deliveries in in_parts(found.deliveries):
+                self.transactions.write(functools.partial(early_commits.fence, deliveries))
             for deliveries in in_parts([row for row in found.deliveries if row["has_content"]]):
                 self.transactions.write(functools.partial(self._erase_deliveries, deliveries))
 
