@@ -19,6 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.domain.invariants import check_declarations
 from pragmatic_ddd.ports.serialization import ValueCodec
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import long_text
@@ -60,7 +61,7 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
                 f"codec = {safe_repr(codec)}: expected a ValueCodec, such as "
                 "pragmatic_ddd_orjson.ValueCodecs().codec(Address)"
             )
-        _check_immutable(codec.kind)
+        _check_value_type(codec.kind)
         super().__init__()
         self.codec = codec
 
@@ -114,7 +115,7 @@ def _name(kind: Any) -> str:  # noqa: ANN401  # a class, or an annotation
     return kind.__qualname__ if isinstance(kind, type) and not typing.get_args(kind) else str(kind)
 
 
-def _check_immutable(kind: Any) -> None:  # noqa: ANN401  # as above
+def _check_value_type(kind: Any) -> None:  # noqa: ANN401  # as above
     owner = typing.get_origin(kind) or kind
     if getattr(owner, "__hash__", None) is None:
         raise TypeError(
@@ -123,9 +124,11 @@ def _check_immutable(kind: Any) -> None:  # noqa: ANN401  # as above
         )
     if getattr(owner, "__eq__", None) is object.__eq__:
         raise TypeError(f"codec: {_name(kind)} does not compare by value: use @attrs.frozen")
+    if isinstance(owner, type):
+        check_declarations(owner)
     for argument in typing.get_args(kind):
         if argument not in (Ellipsis, type(None)):
-            _check_immutable(argument)
+            _check_value_type(argument)
 
 
 def _problems(written: object, *, in_jsonb: bool) -> Iterator[str]:

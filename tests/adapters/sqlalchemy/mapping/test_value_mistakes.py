@@ -1,5 +1,6 @@
 """Values that a mapping would round, leave unchecked, or take for children."""
 
+import dataclasses
 import re
 from decimal import Decimal
 
@@ -9,11 +10,12 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import invariant
+from pragmatic_ddd_app import Application
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType, map_aggregate
 from tests.adapters.sqlalchemy.durable.service import on_every_database
 from tests.adapters.sqlalchemy.mapping.test_declarations import Line, orders_with, root_with, table
-from tests.adapters.sqlalchemy.mapping.tours import Money
+from tests.adapters.sqlalchemy.mapping.tours import Cancelled, Money
 
 
 @attrs.frozen
@@ -90,3 +92,27 @@ def test_exactly_the_columns_that_round_a_number_warn(database, caplog):
 
     rounded = [name for name in values if stored[name] != values[name]]
     assert re.findall(r"numbers\.(\w+) rounds", caplog.text) == rounded
+
+
+def test_a_hand_written_mapping_rejects_an_invariant_of_a_value_object():
+    @dataclasses.dataclass(frozen=True)
+    class Size:
+        grams: int
+        is_positive = Weight.is_positive
+
+    root = root_with(size=Size)
+    orders = orders_with(grams=sa.Integer)
+    orm.registry().map_imperatively(
+        root,
+        orders,
+        properties={"size": orm.composite(Size, orders.c.grams)},
+        version_id_col=orders.c.version,
+    )
+    engine = sa.create_engine("sqlite://")
+    app = Application(engine, metadata=orders.metadata, events=[Cancelled], roles=[])
+
+    with app.session() as session, pytest.raises(TypeError, match=r"Size\.is_positive would never"):
+        session.add(root(id=1, size=Size(0)))
+    with pytest.raises(TypeError, match=r"Weight\.is_positive would never"):
+        ValueObjectType(ValueCodecs().codec(tuple[Weight, ...]))
+    engine.dispose()
