@@ -23,7 +23,7 @@ from pragmatic_ddd_sqlalchemy.session.root_locks import keep_loaded_versions
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
-# A key in ``Session.info``. It has the ``CommitWarnings`` of a subscriber with ``allow_commit=True``.
+# A key in ``Session.info``: the ``CommitWarnings`` of a subscriber with ``allow_commit=True``.
 ALLOW_COMMIT = "pragmatic_ddd.allow_commit"
 ALLOW_COMMIT_ADVICE = f"{OWN_SESSION_ADVICE}. Use allow_commit=True only for short CRUD helpers"
 
