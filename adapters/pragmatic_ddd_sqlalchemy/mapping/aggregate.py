@@ -55,11 +55,6 @@ def map_aggregate(
     check_type("children", children, Mapping)
     _check_mappable(root, table, AggregateRoot)
     for child, child_table in children.items():
-        if isinstance(child, type) and not issubclass(child, Entity):
-            raise TypeError(
-                f"children expects subclasses of Entity, got {child.__name__}: make it one, or "
-                f"store a tuple[{child.__name__}, ...] in a column of ValueObjectType"
-            )
         _check_mappable(child, child_table, Entity)
     if "version" not in table.c or not _is_integer(table.c.version):
         raise TypeError(
@@ -176,6 +171,11 @@ def _stored_fields(cls: type) -> list[str]:
 
 
 def _check_mappable(cls: object, table: sa.Table, base: type) -> None:
+    if base is Entity and isinstance(cls, type) and not issubclass(cls, Entity):
+        raise TypeError(
+            f"children expects subclasses of Entity, got {cls.__name__}: make it one, or "
+            f"store a tuple[{cls.__name__}, ...] in a column of ValueObjectType"
+        )
     if not (isinstance(cls, type) and issubclass(cls, base)):
         raise TypeError(f"expected a subclass of {base.__name__}, got {safe_repr(cls)}")
     check_type(f"the table of {cls.__name__}", table, sa.Table)

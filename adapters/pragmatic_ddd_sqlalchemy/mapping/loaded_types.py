@@ -133,10 +133,10 @@ def watch_rounding(entity_class: type, columns: Mapping[str, sa.Column[Any]]) ->
 
 
 def _needed_for_class(cls: type, column_type: _ColumnType) -> str | None:
-    if issubclass(cls, enum.Enum):
-        return None if _loaded_class(column_type) is cls else f"EnumValueType({cls.__name__})"
     if id_class(cls):
         return f"IdType({cls.__name__})"
+    if issubclass(cls, enum.Enum):
+        return None if _loaded_class(column_type) is cls else f"EnumValueType({cls.__name__})"
     if field_names(cls):
         return _CODEC
     if isinstance(column_type, sa.JSON) and issubclass(cls, _LOST_IN_JSON):
