@@ -34,10 +34,22 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, request_for
+from tests.databases import EVERY_DATABASE
 
 DONE = ("DONE", 0)
 DEAD = ("FAILED", 1)
 WAITING = ("PENDING", 0)
+
+# CI has the database on which early commits are common, and the store's SQL on all three.
+mainly_on_mariadb = pytest.mark.parametrize(
+    "database",
+    [
+        pytest.param("sqlite", marks=pytest.mark.slow),
+        pytest.param("postgresql", marks=[pytest.mark.slow, pytest.mark.service("postgresql")]),
+        EVERY_DATABASE[2],
+    ],
+    indirect=True,
+)
 
 
 def commit_early(session):
@@ -51,7 +63,7 @@ def run(app, labels="a1"):
         assert app.wait_until_idle(PATIENCE)
 
 
-@on_every_database
+@mainly_on_mariadb
 @pytest.mark.parametrize("options", [{}, {"inbox": True, "allow_commit": True}])
 def test_the_dead_letter_blocks_its_successors_and_can_be_replayed(app, database, options, caplog):
     calls = []
@@ -76,7 +88,7 @@ def test_the_dead_letter_blocks_its_successors_and_can_be_replayed(app, database
     assert "will retry" not in caplog.text
 
 
-@on_every_database
+@mainly_on_mariadb
 @pytest.mark.parametrize("can_check", [True, False])
 def test_a_whole_batch_is_restored_under_the_tester(app, database, monkeypatch, can_check):
     batches = []
@@ -105,7 +117,7 @@ def test_a_whole_batch_is_restored_under_the_tester(app, database, monkeypatch, 
     assert batches == [["a1", "a2", "b1"]] * 2
 
 
-@on_every_database
+@mainly_on_mariadb
 def test_an_async_handler_whose_savepoint_is_gone(database):
     name = database.dialect.name
     app = an_app(create_async_engine(database.url.set(drivername=f"{name}+{ASYNC_DRIVERS[name]}")))
@@ -136,7 +148,7 @@ def test_a_timeout_after_an_early_commit(app, database, time_out, wake):
     assert states(database) == [DEAD]
 
 
-@on_every_database
+@mainly_on_mariadb
 def test_an_erased_event_does_not_come_back(app, database):
     @app.subscriber("notes")
     def write(_: Step, session: orm.Session):
@@ -150,7 +162,7 @@ def test_an_erased_event_does_not_come_back(app, database):
     assert found == [("DONE", None, None)]
 
 
-@on_every_database
+@mainly_on_mariadb
 def test_a_commit_with_an_unknown_outcome_is_not_restored(new_engine, database):
     engine = new_engine()
     commit = engine.dialect.do_commit
@@ -195,7 +207,7 @@ def test_a_failure_after_the_commit_in_a_test_transaction_is_not_restored(engine
         assert connection.scalar(sa.select(TABLES.deliveries.c.status)) == "DONE"
 
 
-@on_every_database
+@mainly_on_mariadb
 def test_the_late_commit_of_an_earlier_attempt_is_not_restored(app, database):
     @app.subscriber("notes")
     def write(event: Step, session: orm.Session):
@@ -231,7 +243,7 @@ def test_short_statements_keep_content_and_position(warm_store, database, is_cla
     assert states(database, "aggregate_id = 'a'") == [DEAD, WAITING]
 
 
-@on_every_database
+@mainly_on_mariadb
 @pytest.mark.parametrize("case", ["other success", "lost queue", "skipped", "being skipped"])
 def test_what_others_have_finished_is_not_restored(warm_store, database, case):
     warm_store.store(events("a1"))
