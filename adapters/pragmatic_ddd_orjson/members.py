@@ -22,8 +22,10 @@ from pragmatic_ddd_orjson.hooks import (
     origin_of,
     type_arguments,
     type_hints,
+    unexpected,
     with_arguments,
 )
+from pragmatic_ddd_orjson.job_payloads import UNSET, in_job_payload
 from pragmatic_ddd_orjson.scalars import text_hooks
 from pragmatic_ddd_orjson.schemas import OMITTABLE, Definitions, Schema, object_schema
 
@@ -82,7 +84,7 @@ def model_hooks(model: Annotation, converter: HookConverter) -> Hooks:
     """Return the hooks for the fields of a pydantic model.
 
     Reading runs the model's validators. Writing runs them too, and rejects a value that they would
-    change or reject.
+    change or reject. In a job, the names of the unset fields accompany their values.
 
     Raises:
         ConversionError: A field cannot be restored from a payload.
@@ -91,18 +93,33 @@ def model_hooks(model: Annotation, converter: HookConverter) -> Hooks:
     _check_schema(model, model.__pydantic_core_schema__)
     names = tuple(model.model_fields)
 
-    def write(value: object) -> object:
+    def write(value: Any) -> object:  # noqa: ANN401  # a model
         fields = vars(value)
         values = {name: fields[name] for name in names if name in fields}
         written = write_members(values)
         if type(written) is ConversionError:
             return written
+        if in_job_payload.get() and (unset := values.keys() - value.model_fields_set):
+            written[UNSET] = sorted(unset)
         try:
             return _difference(value, _validated(model, values)) or written
         except ConversionError as error:
             return error
 
-    return Hooks(write, lambda raw, kind: _validated(model, read_members(raw, kind)), describe)
+    def read(raw: Mapping[str, object], kind: object) -> object:
+        # Unset values are read too: a default can come from a factory, or be changed in place.
+        value: Any = _validated(model, read_members(raw, kind))
+        if UNSET in raw and in_job_payload.get():
+            value.model_fields_set.difference_update(_unset_names(raw[UNSET]))
+        return value
+
+    return Hooks(write, read, describe)
+
+
+def _unset_names(raw: object) -> list[str]:
+    if not isinstance(raw, list) or not all(isinstance(name, str) for name in raw):
+        raise unexpected(raw, "a list of field names").at(f".{UNSET}")
+    return raw
 
 
 def url_hooks(kind: Annotation) -> Hooks | None:

@@ -5,7 +5,7 @@ Scalars are written as follows::
     str, bool, float    the native JSON type
     int                 a number up to 53 bits, which every parser preserves; else a string
     Decimal             a string that preserves the exponent: "1.10", "-0", "1E+2"
-    datetime            ISO 8601 with the offset: "2026-01-02T03:04:05.000006+09:00"
+    datetime            ISO 8601: "2026-01-02T03:04:05.000006+09:00"; naive only in a job
     date, time          ISO 8601
     timedelta           ISO 8601 in seconds: "PT90.5S", "-PT1S"
     UUID                36 characters
@@ -35,6 +35,7 @@ from pragmatic_ddd.domain.typed_ids import (
     id_text,
 )
 from pragmatic_ddd_orjson.hooks import ConversionError, Hooks, unexpected
+from pragmatic_ddd_orjson.job_payloads import in_job_payload
 from pragmatic_ddd_orjson.schemas import BITS, MEMBERS, Definitions, Schema, fixed
 
 _MAX_SAFE_INTEGER = 2**53 - 1
@@ -185,8 +186,8 @@ def _finite(value: Decimal) -> Decimal:
     return value
 
 
-def _aware(value: dt.datetime) -> dt.datetime:
-    if value.utcoffset() is None:
+def _checked_zone(value: dt.datetime) -> dt.datetime:
+    if value.utcoffset() is None and not in_job_payload.get():
         raise ValueError(f"{value.isoformat()} has no time zone: use an aware datetime")
     return value
 
@@ -229,8 +230,8 @@ TEXTS: dict[Any, Hooks] = {
     ),
     dt.datetime: text_hooks(
         dt.datetime,
-        lambda value: _aware(value).isoformat(),
-        lambda text: _aware(dt.datetime.fromisoformat(text)),
+        lambda value: _checked_zone(value).isoformat(),
+        lambda text: _checked_zone(dt.datetime.fromisoformat(text)),
         _is_same_moment,
         form="date-time",
     ),

@@ -8,12 +8,13 @@ import orjson
 from attrs import validators
 
 from pragmatic_ddd.application.arguments import of_type
-from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd_orjson.classes import fields_of
 from pragmatic_ddd_orjson.converter import reportable
 from pragmatic_ddd_orjson.event_types import EventTypeRegistry
 from pragmatic_ddd_orjson.hooks import ConversionError, first_write_error
+from pragmatic_ddd_orjson.job_payloads import has_job_payload, in_job_payload
 from pragmatic_ddd_orjson.limits import TOO_DEEP, exceeds_size
 from pragmatic_ddd_orjson.schemas import document
 
@@ -47,6 +48,7 @@ class OrjsonEventSerializer:
     def serialize(self, event: DomainEvent) -> bytes:
         self.registry.check_writable(type(event))
         written: object = None
+        token = in_job_payload.set(has_job_payload(event))
         try:
             written = self.registry.codecs.hooks(type(event)).write(event)
             return orjson.dumps(written)
@@ -56,6 +58,8 @@ class OrjsonEventSerializer:
             failure = (
                 first_write_error(written) or self._too_deep(event) or ConversionError(str(error))
             )
+        finally:
+            in_job_payload.reset(token)
         failure = reportable(failure, type(event))
         raise EventSerializationError(
             event.event_type, failure.path.removeprefix("."), failure.reason
@@ -69,6 +73,7 @@ class OrjsonEventSerializer:
 
     def deserialize(self, payload: bytes, *, event_type: str, event_version: int) -> DomainEvent:
         cls = self.registry.find(event_type, event_version)
+        token = in_job_payload.set(issubclass(cls, Job))
         try:
             raw = _parse_object(payload, self.max_read_bytes)
             if event_version != cls.event_version:
@@ -78,6 +83,8 @@ class OrjsonEventSerializer:
             failure = reportable(error, cls)
         else:
             return event
+        finally:
+            in_job_payload.reset(token)
         raise EventDeserializationError(
             event_type, failure.path.removeprefix("."), failure.reason
         ) from failure.__cause__

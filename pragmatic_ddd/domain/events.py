@@ -2,10 +2,12 @@
 
 import dataclasses
 import datetime as dt
+import logging
 from typing import ClassVar, Self
 
 import attrs
 
+from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.domain.model import FrozenModel
 from pragmatic_ddd.domain.names import checked_name
@@ -14,6 +16,8 @@ from pragmatic_ddd.domain.typed_ids import (
     id_text,
     is_id,
 )
+
+_logger = logging.getLogger(__name__)
 
 MAX_ID_LENGTH = 200
 
@@ -147,6 +151,7 @@ class DomainEvent(_EventBase):
         cls.event_type = "" if name is None else checked_name(name, owner)
         cls.event_version = int(version)  # an enum member would be sent by name
         cls.event_aliases = tuple(checked_name(alias, owner) for alias in aliases)
+        _warn_of_redeclared_fields(cls)
 
     def __attrs_pre_init__(self, *_: object, **__: object) -> None:
         if not self.event_type:
@@ -167,6 +172,41 @@ class DomainEvent(_EventBase):
         caused = object.__new__(type(self))
         caused.__dict__.update(self.__dict__, operation_code=operation_code)
         return caused
+
+
+def redeclaration_problem(event_class: type[DomainEvent], *, allows_key: bool = True) -> str | None:
+    """Return the problem and its fix if a class keeps its data in a field of the library.
+
+    ``allows_key`` exempts ``aggregate_id``, whose value the caller chooses anyway.
+    """
+    names = _redeclared_fields(event_class)
+    if allows_key:
+        names.discard("aggregate_id")
+    if not names:
+        return None
+    return (
+        f"{event_class.__qualname__} redeclares {' and '.join(sorted(names))}, which the library "
+        "uses for the delivery and may overwrite: rename your field, or remove the declaration if "
+        "you mean the inherited one"
+    )
+
+
+def _redeclared_fields(event_class: type[DomainEvent]) -> set[str]:
+    reserved = annotations_of(DomainEvent)
+    return {
+        field.name
+        for owner in event_class.__mro__
+        if owner.__module__ != __name__ and attrs.has(owner)
+        for field in attrs.fields(owner)
+        if field.name in reserved and not field.inherited
+    }
+
+
+def _warn_of_redeclared_fields(event_class: type[DomainEvent]) -> None:
+    bases = [base for base in event_class.__bases__ if issubclass(base, DomainEvent)]
+    is_reported = any(map(redeclaration_problem, bases))
+    if not is_reported and (problem := redeclaration_problem(event_class)):
+        _logger.warning("%s", problem)
 
 
 if MYPY:

@@ -7,7 +7,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.domain import DomainEvent, Job
-from pragmatic_ddd.domain.annotations import annotations_of
+from pragmatic_ddd.domain.events import redeclaration_problem
 from pragmatic_ddd.domain.names import checked_name
 
 
@@ -41,14 +41,6 @@ def service_arguments(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
 
 def check_job_fields(events: Iterable[type[DomainEvent]]) -> None:
     """Raise ``TypeError`` for a job that keeps its data in a field that the library uses."""
-    reserved = annotations_of(DomainEvent)
     for job in events:
-        if not issubclass(job, Job):
-            continue
-        owners = [owner for owner in job.__mro__ if owner not in Job.__mro__]
-        clashes = [name for owner in owners for name in annotations_of(owner) if name in reserved]
-        if clashes:
-            raise TypeError(
-                f"job {job.__qualname__} redeclares {clashes[0]}, which every job already has and "
-                "the library uses for its delivery: rename your field, or remove the declaration"
-            )
+        if issubclass(job, Job) and (problem := redeclaration_problem(job, allows_key=False)):
+            raise TypeError(f"job {problem}")
