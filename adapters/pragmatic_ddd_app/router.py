@@ -2,6 +2,7 @@
 
 import datetime as dt
 import functools
+import zoneinfo
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
@@ -13,10 +14,11 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.application.durable.rate_limits import RateLimit
-from pragmatic_ddd.domain import Saga
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.domain import Job, Saga
+from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.inbox import IGapPolicy
+from pragmatic_ddd_app.declarations.cron_jobs import CronDeclaration
 from pragmatic_ddd_app.declarations.options import DurableOptions
 from pragmatic_ddd_app.declarations.sagas import SagaDeclaration, SagaTopics, declarations_of
 from pragmatic_ddd_app.declarations.subscription import Condition, InboxChoice, Subscription
@@ -24,7 +26,7 @@ from pragmatic_ddd_app.middleware import Middleware, checked_middleware
 from pragmatic_ddd_app.registry.read_models import checked_tables, listed_mappers
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
-Declaration = Subscription | SagaDeclaration
+Declaration = Subscription | SagaDeclaration | CronDeclaration
 
 
 class DeclaresSubscribers(ABC):
@@ -229,6 +231,37 @@ class DeclaresSubscribers(ABC):
             raise declared.error("declare sagas before the application starts")
         self._declare(declared)
 
+    def cron(
+        self,
+        name: str,
+        cron: str,
+        job: type[Job] | Job | Callable[[dt.datetime], Job],
+        *,
+        timezone: str | zoneinfo.ZoneInfo = "UTC",
+    ) -> None:
+        """Run a job on a schedule, one tick at a time, however many processes run.
+
+        A tick waits for a running one, and replaces one that is waiting or has failed. It needs
+        ``durable=True``, the ``cron`` extra, and a process with the ``relay`` role. A router's
+        schedules are checked by the application that takes it.
+
+        Args:
+            name: A stable name, such as ``clean-up``. It is also the job's key.
+            cron: Minute, hour, day, month and weekday, optionally preceded by the second.
+            job: A job class, a job, or a function that takes the tick's time and returns one. The
+                function must have no side effects, because it is also called as a check.
+            timezone: The expression's time zone, such as ``Europe/Berlin``.
+
+        Raises:
+            ConfigurationError: An argument is invalid, the job has another key or redeclares a
+                field such as ``event_id``, or the application is running.
+            EventSerializationError: The job cannot be serialized.
+            SubscriptionError: Its subscriber has ``ordered=False``, a condition or a watermark.
+        """
+        if self.is_running:
+            raise ConfigurationError([f"cron job {name!r}: declare it before the start"])
+        self._declare(CronDeclaration(name=name, cron=cron, job=job, timezone=str(timezone)))
+
 
 class Router(DeclaresSubscribers):
     """A group of subscribers that needs no engine. Pass it to any number of applications.
@@ -253,7 +286,9 @@ class Router(DeclaresSubscribers):
         return any(application.is_running for application in self._applications)
 
     def _declare(self, subscription: Declaration) -> None:
-        self._subscriptions.append(attrs.evolve(subscription, middleware=self._middleware))
+        if not isinstance(subscription, CronDeclaration):
+            subscription = attrs.evolve(subscription, middleware=self._middleware)
+        self._subscriptions.append(subscription)
         for application in self._applications:
             application._define_tables(subscription)  # noqa: SLF001
 

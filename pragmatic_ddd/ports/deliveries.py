@@ -200,6 +200,8 @@ class ClaimRequest:
         concurrency: The number of queues that it handles at once.
         held: Its current claims. If one has expired, it is extended instead of taken over.
         latest_only: The event names for which a later event supersedes a waiting or dead one.
+        ticks_only: Pairs of such a name and a schedule. Of a name that is listed here, only the
+            ticks of those schedules are superseded.
         fair_by: The header whose values take turns. Without it, the oldest queues come first.
     """
 
@@ -209,6 +211,7 @@ class ClaimRequest:
     concurrency: int = 1
     held: Sequence[ClaimedQueue] = ()
     latest_only: Collection[str] = ()
+    ticks_only: Collection[tuple[str, str]] = ()
     fair_by: str | None = None
 
 

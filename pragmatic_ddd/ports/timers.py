@@ -7,6 +7,9 @@ import attrs
 
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
+# The aggregate type of the ticks of a schedule. A stored format: see ADR 0040.
+TICK_AGGREGATE_TYPE = "pragmatic-ddd.recurring"
+
 
 class TimerKind(enum.StrEnum):
     """What happens when a timer is due.

@@ -9,7 +9,7 @@ from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed
 def dependency_warnings(
     dependents: Sequence[Subscription], declared: Sequence[Subscription]
 ) -> list[Problem]:
-    """Return a warning for each ``latest_only`` dependency of these subscribers."""
+    """Return a warning for each dependency of these subscribers that skips events or ticks."""
     latest_only = [subscription for subscription in declared if subscription.options.latest_only]
     pairs = {
         (dependent.name, dependency.name)
@@ -18,7 +18,24 @@ def dependency_warnings(
         if dependency.name in dependent.depends_on
         and not subscribed_names([dependent]).isdisjoint(subscribed_names([dependency]))
     }
-    return [_warning(dependent, dependency) for dependent, dependency in sorted(pairs)]
+    cron_pairs = {
+        (dependent.name, dependency.name)
+        for dependent in dependents
+        for dependency in declared
+        if dependency.name in dependent.depends_on and dependent.cron_ticks & dependency.cron_ticks
+    }
+    return [
+        *(_warning(*pair) for pair in sorted(pairs - cron_pairs)),
+        *(_cron_warning(*pair) for pair in sorted(cron_pairs)),
+    ]
+
+
+def _cron_warning(dependent: str, dependency: str) -> Problem:
+    problem = (
+        f"subscriber {dependent!r} depends on {dependency!r} for a cron job. A replaced tick "
+        f"counts as finished, so {dependent!r} can run although {dependency!r} has failed"
+    )
+    return warning(problem, f"let {dependency!r} enqueue another job for {dependent!r} instead")
 
 
 def _warning(dependent: str, dependency: str) -> Problem:

@@ -1,11 +1,12 @@
 """Recurring events: a timer that moves to the next tick of a cron expression when it fires."""
 
+import copy
 import datetime as dt
 import itertools
 import logging
 import zoneinfo
-from collections.abc import Callable, Iterator
-from typing import Literal
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import ClassVar, Literal
 
 import attrs
 import sqlalchemy as sa
@@ -13,23 +14,22 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.outbox import EventEncoding
-from pragmatic_ddd.domain import DomainEvent, uuid7_text
+from pragmatic_ddd.domain import DomainEvent, Job, uuid7_text
 from pragmatic_ddd.domain.callables import check_synchronous, takes_arguments
+from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.domain.identifiers import derived_uuid7_text
 from pragmatic_ddd.domain.names import is_name
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import OutboxMessage
-from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE, TimerKind
 from pragmatic_ddd_app.declarations.cron import expand, split_fixed_second, step_warnings
+from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import time_text
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 _logger = logging.getLogger(__name__)
-
-# A stored format: see ADR 0040.
-AGGREGATE_TYPE = "pragmatic-ddd.recurring"
 
 EventSource = type[DomainEvent] | DomainEvent | Callable[[dt.datetime], DomainEvent]
 Missed = Literal["latest", "all"]
@@ -41,8 +41,14 @@ class RecurringEvent:
 
     Attributes:
         source: The application's ``source``.
+        subscriptions: A live view of the application's subscribers.
         event_type: Its event's name, which keeps the timers of services with one outbox apart.
     """
+
+    # The terms in its messages.
+    _KIND: ClassVar[str] = "recurring event"
+    _ARGUMENT: ClassVar[str] = "event"
+    _EXPECTED: ClassVar[str] = "an event"
 
     name: str = attrs.field(validator=is_name)
     cron: str
@@ -51,6 +57,8 @@ class RecurringEvent:
     missed: Missed
     encoding: EventEncoding
     source: str
+    subscriptions: Sequence[Subscription]
+    _sample: DomainEvent = attrs.field(init=False)
     event_type: str = attrs.field(init=False)
     _aliases: tuple[str, ...] = attrs.field(init=False)
 
@@ -75,19 +83,35 @@ class RecurringEvent:
                 f'*", got {self.cron!r}: {str(error) or "it never matches"}'
             ) from None
         self.cron = expanded
-        event = self.encoding.decode(self._message(first))
-        self.event_type, self._aliases = event.event_type, event.event_aliases
+        self._sample = self._event_at(first)
+        self.event_type = self._sample.event_type
+        # Decoding checks the event, and yields the class that is registered for its name.
+        decoded = self.encoding.decode(self._encode(self._sample, first))
+        self.event_type = decoded.event_type
+        self._aliases = decoded.event_aliases
 
     def warnings(self) -> list[Problem]:
-        """Return a warning for each likely mistake in a valid expression."""
+        """Return a warning for each likely mistake in a valid declaration."""
         return [
-            warning(f"recurring event {self.name!r}: {found.problem}", found.fix)
-            for found in step_warnings(self.cron)
+            warning(f"{self._KIND} {self.name!r}: {found.problem}", found.fix)
+            for found in (*step_warnings(self.cron), *self._job_warnings())
         ]
+
+    def _job_warnings(self) -> Iterable[Problem]:
+        job = self._sample
+        if not isinstance(job, Job) or self.missed == "all" or self._runs_only_latest(job):
+            return
+        options = [subscriber.options for subscriber in self._subscribers_of(job)]
+        fix = 'declare it with router.cron(...), or pass missed="all" if every tick must run'
+        # With ordered=False, the user has chosen independent ticks.
+        if is_keyless_job(job) and any(given.ordered for given in options):
+            yield warning("its job has no aggregate_id, so its ticks can overlap", fix)
+        elif any(given.ordered and not given.latest_only for given in options):
+            yield warning("one dead letter of its job stops all later ticks with that key", fix)
 
     def key_in(self, timers: TimerRows, alias: str = "") -> str:
         """Return the ``owner_key`` of its timer."""
-        return timers.key_of((AGGREGATE_TYPE, f"{alias or self.event_type} {self.name}"))
+        return timers.key_of((TICK_AGGREGATE_TYPE, f"{alias or self.event_type} {self.name}"))
 
     def owns(self, timers: TimerRows, key: str) -> bool:
         """Return whether an ``owner_key`` is that of its timer, under any of its event's names."""
@@ -122,7 +146,7 @@ class RecurringEvent:
         values = {
             "kind": TimerKind.RECURRING.value,
             "message_id": uuid7_text(),
-            "aggregate_type": AGGREGATE_TYPE,
+            "aggregate_type": TICK_AGGREGATE_TYPE,
             "aggregate_id": self.name,
             "event_type": self.event_type,
             "cron": self.cron,
@@ -159,28 +183,67 @@ class RecurringEvent:
         return derived_uuid7_text(tick, *names, row["message_id"])
 
     def _message(self, tick: dt.datetime, event_id: str = "") -> OutboxMessage:
+        return self._encode(self._event_at(tick), tick, event_id)
+
+    def _event_at(self, tick: dt.datetime) -> DomainEvent:
         event: object = self.event
         if isinstance(event, type) and issubclass(event, DomainEvent):
+            self._check_class(event)  # its constructor would fail with a misleading error
             try:
                 event = event(aggregate_id=self.name)
             except TypeError as error:
                 raise self._error(
-                    f"{error}; pass a function, as in event=lambda tick: ..."
+                    f"{error}; pass a function, as in {self._ARGUMENT}=lambda tick: ..."
                 ) from error
         elif callable(event) and takes_arguments(event, 1):
-            check_synchronous("event", event)
+            check_synchronous(self._ARGUMENT, event)
             event = event(tick.astimezone(zoneinfo.ZoneInfo(self.timezone)))
         if not isinstance(event, DomainEvent):
             raise self._error(
-                "event must be an event, an event class, or a function that takes the tick's time "
-                f"and returns an event, got {safe_repr(event)}"
+                f"{self._ARGUMENT} must be {self._EXPECTED}, its class, or a function that takes "
+                f"the tick's time and returns {self._EXPECTED}, got {safe_repr(event)}"
             )
+        self._check_class(type(event))
+        return event
+
+    def _check_class(self, event_class: type[DomainEvent]) -> None:
+        """Raise ``ConfigurationError`` if this kind of schedule cannot have such ticks."""
+
+    def _encode(self, event: DomainEvent, tick: dt.datetime, event_id: str = "") -> OutboxMessage:
         return self.encoding.encode_occurrence(
-            event, tick, aggregate_type=AGGREGATE_TYPE, event_id=event_id
+            self._keyed(event), tick, aggregate_type=TICK_AGGREGATE_TYPE, event_id=event_id
         )
 
+    def _keyed(self, event: DomainEvent) -> DomainEvent:
+        """Put keyless ticks into one queue, but only if no dead letter can block it."""
+        if is_keyless_job(event) and self._runs_only_latest(event):
+            return self._with_name_as_key(event)
+        return event
+
+    def _with_name_as_key(self, job: DomainEvent) -> DomainEvent:
+        copied = copy.copy(job)  # attrs.evolve() would run the converters a second time
+        vars(copied)["aggregate_id"] = self.name
+        return copied
+
+    def _runs_only_latest(self, job: DomainEvent) -> bool:
+        choices = {subscriber.options.latest_only for subscriber in self._subscribers_of(job)}
+        return self.missed == "latest" and choices == {True}
+
+    def _subscribers_of(self, job: DomainEvent) -> list[Subscription]:
+        return [declared for declared in self.subscriptions if runs_job(declared, type(job))]
+
     def _error(self, problem: str) -> ConfigurationError:
-        return ConfigurationError([f"recurring event {self.name!r}: {problem}"])
+        return ConfigurationError([f"{self._KIND} {self.name!r}: {problem}"])
+
+
+def is_keyless_job(event: DomainEvent) -> bool:
+    """Return whether it is a job whose key was generated."""
+    return isinstance(event, Job) and is_default_job_key(str(event.aggregate_id))
+
+
+def runs_job(subscription: Subscription, job: type[DomainEvent]) -> bool:
+    """Return whether a subscriber does a job's work, which a read model does not."""
+    return job in subscription.event_types and not (subscription.tables or subscription.is_local)
 
 
 def ticks(cron: str, timezone: str, after: dt.datetime) -> Iterator[dt.datetime]:

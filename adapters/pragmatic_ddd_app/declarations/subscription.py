@@ -42,6 +42,7 @@ class Subscription:
         is_local: Whether its event is a saga's timeout that comes from no topic.
         tables: The tables that it writes, if it is a read model.
         mappers: The mapped classes through which those tables were listed.
+        cron_ticks: The name or alias of each cron job that it runs, with the schedule's name.
     """
 
     name: str
@@ -62,6 +63,7 @@ class Subscription:
     is_local: bool = False
     tables: Sequence[sa.Table] = ()
     mappers: Sequence[Mapper[object]] = ()
+    cron_ticks: frozenset[tuple[str, str]] = frozenset()
 
     @property
     def is_async(self) -> bool:
@@ -72,6 +74,12 @@ class Subscription:
     def has_custom_inbox(self) -> bool:
         """Whether ``inbox`` is an ``IInbox``."""
         return not isinstance(self.inbox, bool | str)
+
+    @property
+    def has_watermark(self) -> bool:
+        """Whether its inbox must receive every event."""
+        is_watermark = self.inbox == "watermark" or isinstance(self.inbox, SqlAlchemyWatermarkInbox)
+        return is_watermark or self.on_gap is not None
 
     @property
     def runs_in_task(self) -> bool:
@@ -167,8 +175,7 @@ class Subscription:
     def _latest_only_problem(self) -> str | None:
         if not self.options.ordered:
             return "latest_only=True needs one queue for each aggregate: remove ordered=False"
-        is_watermark = self.inbox == "watermark" or isinstance(self.inbox, SqlAlchemyWatermarkInbox)
-        if is_watermark or self.on_gap is not None:
+        if self.has_watermark:
             return "a watermark must receive every event: remove latest_only, or use inbox=True"
         if self.condition is not None:
             return (

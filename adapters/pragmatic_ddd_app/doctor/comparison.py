@@ -404,7 +404,7 @@ def _undeclared_schedule(row: TimerRow, *, is_served: bool) -> Mismatch:
     return Mismatch(
         problem=f"recurring event {row['name']!r} of {row['event_type']} is not declared, so this "
         "code does not fire its timer",
-        fix="restore its app.recurring(...), or drop it after the deploy with "
+        fix="restore its app.recurring(...) or cron(...), or drop it after the deploy with "
         f"{_command('timers', 'cancel', row['message_id'])}; {_elsewhere_fix(row['name'])}",
         is_served=is_served,
     )

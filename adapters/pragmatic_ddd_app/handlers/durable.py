@@ -118,6 +118,7 @@ class DurableHandlers:
             saga_key=subscription.saga.id_of if subscription.saga else None,
             timeout=subscription.options.timeout or self.default_timeout,
             latest_only=subscription.options.latest_only,
+            cron_ticks=subscription.cron_ticks,
             conflicts=(ConcurrencyError, StaleDataError),  # from the commit, or an earlier flush
         )
 

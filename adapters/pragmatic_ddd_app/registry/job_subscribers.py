@@ -16,6 +16,7 @@ from pragmatic_ddd.application.capabilities import IReportsStartPositions
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError, SubscriptionError
+from pragmatic_ddd_app.declarations.recurring import runs_job
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.wiring.messaging import Messaging
@@ -171,8 +172,7 @@ class JobSubscribers:
         return [
             attrs.evolve(subscription, event_types=[job])
             for subscription in declared
-            if job in subscription.event_types
-            and not (subscription.tables or subscription.is_local)
+            if runs_job(subscription, job)
         ]
 
 

@@ -19,6 +19,7 @@ from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, ISubscriberRegistry
 from pragmatic_ddd_app.declarations.broadcast_order import broadcast_warnings
+from pragmatic_ddd_app.declarations.cron_jobs import CronDeclaration
 from pragmatic_ddd_app.declarations.dependency_warnings import dependency_warnings
 from pragmatic_ddd_app.declarations.sagas import SagaDeclaration
 from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
@@ -64,7 +65,7 @@ class Subscriptions:
     def __init__(
         self,
         wiring: Wiring,
-        routers: Sequence[Sequence[Subscription | SagaDeclaration]],
+        routers: Sequence[Sequence[Subscription | SagaDeclaration | CronDeclaration]],
         *,
         container: punq.Container | OpenScope | None,
         messenger: Callable[[], IBroadcastMessenger],
@@ -75,7 +76,8 @@ class Subscriptions:
         self.own_loop = LoopThread("subscribers-loop")
         self.inbox = InboxConfig.bind(wiring.settings)
         timers = wiring.outbox.timers
-        self.durable = None if timers is None else DurableSetup(wiring, timers)
+        self._declared: list[Subscription] = []
+        self.durable = None if timers is None else DurableSetup(wiring, timers, self._declared)
         host_container = None
         if container is not None and not isinstance(container, punq.Container):
             host_container = HostContainer.of(container)
@@ -95,7 +97,6 @@ class Subscriptions:
         )
         self._wiring, self._messaging = wiring, wiring.messaging
         self._registered_with: IEventManager | None = None
-        self._declared: list[Subscription] = []
         self._routers, self._taken = routers, [0] * len(routers)
         self._take_from_routers()
         self.jobs: JobSubscribers | None = None
@@ -117,11 +118,23 @@ class Subscriptions:
         """Whether the event manager consumes events, in a process that runs subscribers."""
         return self.durable is None or (self.durable.config.receive and self._messaging.has_broker)
 
-    def add(self, declared: Subscription | SagaDeclaration) -> None:
-        """Add a subscriber or a saga, or raise ``SubscriptionError``."""
-        if isinstance(declared, SagaDeclaration):
+    def add(self, declared: Subscription | SagaDeclaration | CronDeclaration) -> None:
+        """Add a declaration, or raise ``SubscriptionError`` or ``ConfigurationError``."""
+        if isinstance(declared, CronDeclaration):
+            self._add_cron(declared)
+        elif isinstance(declared, SagaDeclaration):
             self._add_saga(declared)
-            return
+        else:
+            self._add_subscriber(declared)
+
+    def _add_cron(self, declared: CronDeclaration) -> None:
+        if self.durable is None:
+            fix = "pass Application(durable=True), and create its tables"
+            raise ConfigurationError([f"cron job {declared.name!r}: {fix}"])
+        self.durable.add_cron(declared)
+        self._declared[:] = map(self.durable.with_cron_ticks, self._declared)
+
+    def _add_subscriber(self, declared: Subscription) -> None:
         messaging = self._messaging
         if self.durable is not None:
             self.durable.check(declared, self._declared)
@@ -131,6 +144,8 @@ class Subscriptions:
                 "Application(durable=True), and create its tables"
             )
         new = declared.resolved(messaging.events, is_engine_async=self.context.sessions.is_async)
+        if self.durable is not None:
+            new = self.durable.with_cron_ticks(new)
         check_read_models(self._wiring, [*self._declared, new])
         trial = InMemoryEventManager(messaging.serializer)  # finds duplicates and cycles
         for one in (*self._declared, new):
@@ -147,9 +162,9 @@ class Subscriptions:
         if self.durable is not None and new.saga is None and not takes_all:
             self.durable.timers.subscribed |= dict.fromkeys(subscribed_names([new]), new.name)
 
-    def define_tables(self, declared: Subscription | SagaDeclaration) -> None:
+    def define_tables(self, declared: Subscription | SagaDeclaration | CronDeclaration) -> None:
         """Add the tables that a subscriber's options need to the metadata."""
-        if self.durable is not None:
+        if self.durable is not None and not isinstance(declared, CronDeclaration):
             self.durable.define_limit_tables(declared.options.rate_limit)
         if isinstance(declared, Subscription) and declared.tables:
             define_read_model_table(self._wiring)

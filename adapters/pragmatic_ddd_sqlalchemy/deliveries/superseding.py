@@ -1,4 +1,4 @@
-"""Skips the deliveries that a later event supersedes, for ``latest_only=True``.
+"""Skips the deliveries that a later event supersedes, for ``latest_only=True`` and cron jobs.
 
 This is part of a claim, so the process that stores an event need not know the option. Only locked,
 unclaimed queues are changed, so a running delivery is never skipped.
@@ -23,6 +23,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.events.wire_format import occurred_at_in
 from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH, OCCURRED_AT
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names, time_text
@@ -182,7 +183,7 @@ class Superseder:
             delivery.status.in_(_BLOCKING),
             delivery.consumer_group == group.name,
             delivery.subscriber == request.subscriber,
-            delivery.event_type.in_(sorted(request.latest_only)),
+            _can_be_superseded(self._tables.deliveries, request),
             tail > delivery.seq + 1,
         )
         for name in ("mysql", "mariadb"):
@@ -233,7 +234,7 @@ class Superseder:
             .where(
                 table.c.queue_key == queue["queue_key"],
                 table.c.seq >= queue["head"],
-                table.c.event_type.in_(sorted(request.latest_only)),
+                _can_be_superseded(table, request),
             )
             .order_by(table.c.seq)
             .limit(_STEP_DELIVERIES)
@@ -310,10 +311,11 @@ class Superseder:
         failed_count = sum(not candidate.is_pending for candidate in skipped)
         _logger.log(
             logging.WARNING if failed_count else logging.INFO,
-            "subscriber %r skips %d superseded event(s), of which %d had failed (latest_only)",
+            "subscriber %r skips %d superseded event(s), of which %d had failed (%s)",
             request.subscriber,
             len(skipped),
             failed_count,
+            "cron" if request.ticks_only else "latest_only",
         )
         return changed
 
@@ -329,6 +331,22 @@ def own_error(last_error: str | None) -> str:
     """Return the last error of a delivery, without the note that it was superseded."""
     text = last_error or ""
     return text.partition("; ")[2] if text.startswith(_SUPERSEDED_BY) else text
+
+
+def _can_be_superseded(deliveries: sa.Table, request: ClaimRequest) -> sa.ColumnElement[bool]:
+    """An enqueued job must run, even if it has the class and the key of a cron job."""
+    unrestricted = set(request.latest_only) - {job_name for job_name, _ in request.ticks_only}
+    conditions = [
+        sa.and_(
+            deliveries.c.event_type == job_name,
+            deliveries.c.aggregate_type == TICK_AGGREGATE_TYPE,
+            deliveries.c.aggregate_id == schedule,
+        )
+        for job_name, schedule in sorted(request.ticks_only)
+    ]
+    if unrestricted:
+        conditions.append(deliveries.c.event_type.in_(sorted(unrestricted)))
+    return sa.or_(*conditions)
 
 
 def _inherited_due_times(

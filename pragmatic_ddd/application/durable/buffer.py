@@ -34,7 +34,7 @@ class ClaimBuffer:
         self._batch_limits = {handler.batch_limit for handler in subscriber.handlers.values()}
         # An event that waits here could be superseded, or would delay another tenant's turn.
         self._claims_ahead = subscriber.fair_by is None and not any(
-            handler.latest_only for handler in subscriber.handlers.values()
+            handler.latest_only or handler.cron_ticks for handler in subscriber.handlers.values()
         )
         self._held_until: dict[ClaimedQueue, float] = {}  # the ready and running queues
         self._claim_order: dict[ClaimedQueue, int] = {}  # of the same queues

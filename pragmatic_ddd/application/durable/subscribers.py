@@ -15,6 +15,7 @@ from pragmatic_ddd.application.threads import ReusedThreads, Task
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue, ClaimRequest
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 
 T = TypeVar("T")
 
@@ -75,6 +76,7 @@ class DurableHandler:
         saga_key: Returns the id of an event's saga instance, to show a failure with it.
         timeout: The longest time that a call may take.
         latest_only: Whether a later event of the same type and aggregate supersedes an event.
+        cron_ticks: The job names and schedules whose ticks are superseded even without that.
         conflicts: The errors of a call that has lost to a concurrent transaction.
         batch_limit: The current batch size, which is below ``batch_size`` after a timeout.
     """
@@ -88,10 +90,16 @@ class DurableHandler:
     saga_key: Callable[[DomainEvent], object] | None = None
     timeout: dt.timedelta | None = None
     latest_only: bool = False
+    cron_ticks: frozenset[tuple[str, str]] = frozenset()
     conflicts: tuple[type[Exception], ...] = ()
     batch_limit: BatchLimit = attrs.field(
         default=attrs.Factory(lambda self: BatchLimit(self.batch_size), takes_self=True), init=False
     )
+
+    def is_cron_tick(self, message: OutboxMessage) -> bool:
+        """Return whether a message is a tick of a cron job, as opposed to an enqueued job."""
+        is_tick = message.aggregate_type == TICK_AGGREGATE_TYPE
+        return is_tick and (message.event_type, message.aggregate_id) in self.cron_ticks
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -116,12 +124,20 @@ class DurableSubscriber:
 
     def request(self, limit: int, held: Sequence[ClaimedQueue] = ()) -> ClaimRequest:
         """Return a request for up to ``limit`` deliveries."""
+        latest_only = {name for name, handler in self.handlers.items() if handler.latest_only}
+        ticks_only = {
+            tick
+            for handler in self.handlers.values()
+            if not handler.latest_only
+            for tick in handler.cron_ticks
+        }
         return ClaimRequest(
             subscriber=self.name,
             dependencies={name: handler.depends_on for name, handler in self.handlers.items()},
             limit=limit,
             concurrency=self.concurrency,
             held=held,
-            latest_only={name for name, handler in self.handlers.items() if handler.latest_only},
+            latest_only=latest_only | {name for name, _ in ticks_only},
+            ticks_only=ticks_only,
             fair_by=self.fair_by,
         )

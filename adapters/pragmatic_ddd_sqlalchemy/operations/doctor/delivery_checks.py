@@ -63,7 +63,7 @@ def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
     if status.keeps_failing:
         yield warning(
             f"{_subject(status)} has failed {status.consecutive_failures} times in a row, and "
-            "latest_only replaces each failing event with a later one",
+            "cron or latest_only replaces each failing event with a later one",
             "fix the cause, which `pragmatic-ddd list --subscriber "
             f"{_arguments(status)} --status skipped` shows; the next success ends this warning",
         )
