@@ -82,7 +82,7 @@ def enter(
             f"{_name_of(function)} must return a context manager, got {safe_repr(manager)}"
         )
 
-    def leave_without_suppressing(*failure: object) -> None:
+    def leave_without_suppressing(*failure: Any) -> None:  # noqa: ANN401  # as for __exit__
         finished(leave(*failure), run)
 
     stack.push(leave_without_suppressing)

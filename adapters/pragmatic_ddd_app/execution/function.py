@@ -17,8 +17,10 @@ from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, synchronous_result
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd_app.handlers.context import HandlerContext
+from pragmatic_ddd_app.handlers.leftovers import Leftovers, noting_leftovers
 from pragmatic_ddd_app.handlers.side_effects import running_handler
 from pragmatic_ddd_app.handlers.stages import values_of
+from pragmatic_ddd_app.host_container import GetService
 from pragmatic_ddd_app.injection import CommandInjector, Parameter, Source, command_parameters
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
@@ -53,6 +55,7 @@ class CommandFunction:
                 self.session_class = parameter.annotation
         has_services = any(parameter.is_users_service for parameter in parameters)
         self._host_container = context.host_container if has_services else None
+        self._loop = context.loop
         self._injector = CommandInjector(
             subscriber=self.name,
             handler=function,
@@ -70,10 +73,7 @@ class CommandFunction:
                 "class: pass a factory for that class as Application(sessions=...)"
             )
         with contextlib.ExitStack() as stack:
-            get_service = None
-            if self._host_container is not None:
-                session = values[Source.SESSION]
-                get_service = self._host_container.enter(stack, _handled(), session, self._run)
+            get_service = self._open_scope(stack, values[Source.SESSION])
             result: Any = self._injector.call_command(command, values, self._run, get_service)
             if self._is_async:
                 result = await_only(result)
@@ -83,6 +83,18 @@ class CommandFunction:
         if result is None:
             self._check_not_missing_id(work.session)
         return synchronous_result(f"command {self.name!r}", result)
+
+    def _open_scope(self, stack: contextlib.ExitStack, session: object) -> GetService | None:
+        """Enter the user's container, and report what its own sessions leave uncommitted."""
+        if self._host_container is None:
+            return None
+        leftovers = Leftovers(
+            subscriber=self.name, kind="command", scoped=None, has_container=True, loop=self._loop
+        )
+        stack.enter_context(leftovers.around_middleware())  # the scope may commit as it closes
+        get_service = self._host_container.enter(stack, _handled(), session, self._run)
+        stack.enter_context(noting_leftovers())
+        return get_service
 
     def _run(self, coroutine: Coroutine[Any, Any, object]) -> object:
         if self._is_async:

@@ -31,12 +31,12 @@ from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER
 _logger = logging.getLogger(__name__)
 
 _IN_SCOPED_SESSION = (
-    "subscriber %r left uncommitted writes in the scoped session, which are not stored: add "
+    "%s %r left uncommitted writes in the scoped session, which are not stored: add "
     "SessionScope(db.session) to its middleware, or call commit() or rollback()"
 )
 _IN_OTHER_SESSION = (
-    "subscriber %r left uncommitted writes in a session other than the handler's, which are not "
-    "stored: call commit() or rollback(), or give the container the handler's session. In dishka, "
+    "%s %r left uncommitted writes in a session that the library does not commit: "
+    "call commit() or rollback(), or give the container the library's session. In dishka, "
     "declare its key with from_context(..., override=True)"
 )
 
@@ -45,16 +45,18 @@ _current: ContextVar["_Attempt | None"] = ContextVar("leftovers", default=None)
 
 @attrs.frozen(kw_only=True)
 class Leftovers:
-    """Watches the attempts of one handler.
+    """Watches the attempts of one handler or command.
 
     Attributes:
-        subscriber: The subscriber's name.
+        subscriber: The name of the subscriber or the command.
+        kind: Which of the two it is.
         scoped: The application's scoped session, unless a ``SessionScope`` manages it.
         has_container: Whether the handler's services may have sessions of their own.
         loop: Returns the event loop of async sessions.
     """
 
     subscriber: str
+    kind: str = "subscriber"
     scoped: ScopedSession | None
     has_container: bool
     loop: Callable[[], asyncio.AbstractEventLoop]
@@ -75,7 +77,7 @@ class Leftovers:
             yield
             for session, problem in attempt.unsaved.items():
                 if not (session is callers and has_callers_changes):
-                    _logger.error(problem, self.subscriber)
+                    _logger.error(problem, self.kind, self.subscriber)
         finally:
             _current.reset(token)
             attempt.close()

@@ -131,7 +131,7 @@ class Scopes:
                 stack.enter_context(schemas.watching())  # it must include SessionScope's commit
             if self.scoped is not None and session is None:
                 session = stack.enter_context(new_scoped_session(self.scoped))
-            elif self.scoped is not None:
+            elif self.scoped is not None and session is not None:
                 stack.enter_context(installed(self.scoped, session))
             if enters_layers:
                 stack.enter_context(accepting_schema_map(sync_session_of(session)))

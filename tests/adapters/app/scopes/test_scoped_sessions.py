@@ -1,0 +1,184 @@
+"""A scoped session in a handler, with and without ``SessionScope``."""
+
+import contextlib
+import datetime as dt
+import secrets
+import threading
+
+import pytest
+import redis
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_app import MessageContext, Retry, RetryLater, SessionScope, enqueue
+from tests import servers
+from tests.adapters.app.scopes.host import Note, Write, on_every_database, sync_only
+from tests.adapters.app.shop import eventually
+from tests.databases import EVERY_DATABASE
+
+
+def declare_two_steps(host):
+    @host.task
+    def write(job: Write, context: MessageContext):
+        host.session.add(Note(text=f"committed {context.attempt}"))
+        host.session.commit()
+        host.session.add(Note(text=f"rest {context.attempt}"))
+        host.session.flush()
+        if context.attempt == 1:
+            enqueue(host.session, Write())
+            raise ValueError("halfway")
+
+
+@on_every_database
+@pytest.mark.parametrize("runner", ["deliver", pytest.param("work", marks=pytest.mark.slow)])
+def test_commits_are_real_and_the_rest_follows_the_outcome(host, runner, caplog):
+    declare_two_steps(host)
+
+    getattr(host, runner)(middleware=[SessionScope(host.scoped)])
+
+    assert host.notes() == ["committed 1", "committed 2", "rest 2"]
+    assert [line for line in caplog.messages if "halfway" not in line] == []
+
+
+@sync_only
+@pytest.mark.service("redis")
+def test_session_scope_works_with_a_broker(host):
+    declare_two_steps(host)
+    topic = f"scopes-{secrets.token_hex(6)}"
+    app = host.create(
+        middleware=[SessionScope(host.scoped)], broker=servers.redis_url(), topic=topic
+    )
+    try:
+        with app:
+            host.store()
+            eventually(lambda: "rest 2" in host.notes())
+    finally:
+        with redis.Redis.from_url(servers.redis_url()) as client:
+            for key in client.scan_iter(f"*{topic}*", count=1000):
+                client.delete(key)
+
+    assert host.notes() == ["committed 1", "committed 2", "rest 2"]
+
+
+def test_a_session_parameter_is_the_scoped_session_and_cannot_commit(host):
+    @host.task
+    def write(job: Write, session: host.session_class):
+        assert host.scoped() is session
+        host.session.add(Note(text=job.text))
+        if job.text == "commits":
+            host.session.commit()
+
+    (error,) = host.deliver("commits", "returns", middleware=[SessionScope(host.scoped)])
+
+    assert "must not commit" in error
+    assert host.notes() == ["returns"]
+
+
+@sync_only
+def test_an_invalid_result_commits_nothing(host):
+    @host.task
+    def write(job: Write):
+        host.session.add(Note(text=job.text))
+        return RetryLater(dt.timedelta(0))
+
+    assert host.deliver(middleware=[SessionScope(host.scoped)])
+    assert host.notes() == []
+
+
+@pytest.mark.parametrize("url", EVERY_DATABASE[1:2], indirect=True)
+def test_a_caught_error_that_aborted_the_transaction_fails_the_attempt(host):
+    @host.task
+    def write(job: Write):
+        host.session.execute(sa.insert(Note).values(text="lost"))
+        with contextlib.suppress(sa.exc.IntegrityError):
+            host.session.execute(sa.insert(Note).values(text="lost"))
+
+    assert host.deliver(middleware=[SessionScope(host.scoped)])
+
+
+@sync_only
+def test_a_handler_that_returns_after_its_timeout_commits_nothing(host):
+    may_return = threading.Event()
+    has_ended = threading.Event()
+
+    @contextlib.contextmanager
+    def note_end(context):
+        try:
+            yield
+        finally:
+            has_ended.set()
+
+    @host.router.subscriber("slow", timeout=dt.timedelta(milliseconds=50), retry=Retry(attempts=1))
+    def write(job: Write):
+        host.session.add(Note(text="late"))
+        may_return.wait(60)
+
+    with host.create(middleware=[note_end, SessionScope(host.scoped)]) as app:
+        host.store()
+        app.wait_until_idle(dt.timedelta(minutes=1))
+        may_return.set()
+        assert has_ended.wait(60)
+
+    assert host.notes() == []
+
+
+@sync_only
+def test_a_session_scope_that_does_not_fit_is_rejected(host):
+    with pytest.raises(TypeError, match="takes a scoped_session"):
+        SessionScope(host.scoped.session_factory)
+
+    @host.task
+    def write(job: Write, session: orm.Session): ...
+
+    other = SessionScope(orm.scoped_session(orm.sessionmaker(host.observer)))
+    with pytest.raises(SubscriptionError, match="another factory"):
+        host.create(middleware=[other]).start()
+
+
+@sync_only
+def test_async_handlers_cannot_share_a_thread_local_session(host):
+    @host.router.subscriber("write")
+    async def write(job: Write): ...
+
+    with pytest.raises(SubscriptionError, match="thread-local"):
+        host.deliver(middleware=[SessionScope(host.scoped)])
+
+
+@pytest.mark.parametrize("runner", ["deliver", "work"])
+def test_without_it_leftovers_are_reported_and_never_committed(host, runner, caplog):
+    @host.task
+    def write(job: Write):
+        if job.text == "executes":
+            host.session.execute(sa.text("INSERT INTO notes VALUES ('executes')"))
+        elif job.text == "reads":
+            host.session.get(Note, "missing")
+        else:
+            host.session.add(Note(text=job.text))
+        if job.text == "fails":
+            raise ValueError
+        if job.text in ("commit", "rollback"):
+            getattr(host.session, job.text)()
+
+    getattr(host, runner)("rollback", "reads", "adds", "executes", "fails", "commit")
+
+    assert host.notes() == ["commit"]
+    assert sum("add SessionScope" in line for line in caplog.messages) == 2
+
+
+@sync_only
+def test_leftovers_that_middleware_commits_are_not_reported(host, caplog):
+    @contextlib.contextmanager
+    def commit(context, session=None):
+        assert session is None  # an optional parameter keeps its default
+        yield
+        host.session.commit()
+
+    @host.task
+    def write(job: Write):
+        host.session.add(Note(text=job.text))
+
+    host.deliver(middleware=[commit])
+
+    assert host.notes() == ["note"]
+    assert caplog.messages == []
