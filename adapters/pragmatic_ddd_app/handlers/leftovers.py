@@ -20,11 +20,8 @@ from sqlalchemy.util import greenlet_spawn
 from pragmatic_ddd_app.running_call import current_caller
 from pragmatic_ddd_app.session_scope import ScopedSession, current_session
 from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on
-from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import (
-    _WRITES,
-    _add_listener,
-    _remove_listener,
-)
+from pragmatic_ddd_sqlalchemy.connections.listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import WRITES
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER
 
@@ -120,10 +117,10 @@ class _Transaction:
 
     def watch(self, connection: sa.Connection) -> None:
         def note(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-            self.has_written = self.has_written or _WRITES.match(statement) is not None
+            self.has_written = self.has_written or WRITES.match(statement) is not None
 
-        _add_listener(connection, "after_cursor_execute", note)
-        self.listeners.callback(_remove_listener, connection, "after_cursor_execute", note)
+        add_listener(connection, "after_cursor_execute", note)
+        self.listeners.callback(remove_listener, connection, "after_cursor_execute", note)
 
 
 @attrs.define(eq=False)

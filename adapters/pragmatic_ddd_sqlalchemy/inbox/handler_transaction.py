@@ -16,12 +16,12 @@ handler call code that commits.
 import contextlib
 import functools
 import re
-from collections.abc import Callable, Iterator
-from typing import Any, Generic, Self, TypeVar
+from collections.abc import Callable
+from typing import Generic, Self, TypeVar
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError, UnboundExecutionError
+from sqlalchemy.exc import SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.arguments import is_callable, safe_repr
@@ -32,6 +32,7 @@ from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd.ports.inbox import Handling
 from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
 from pragmatic_ddd_sqlalchemy.connections.isolation import prefer_read_committed
+from pragmatic_ddd_sqlalchemy.connections.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.connections.replication import shows_unreplicated_commits
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     check_not_aborted,
@@ -70,7 +71,7 @@ ReasonT = TypeVar("ReasonT")
 
 # Matches compiled and hand-written SQL, including after tracing comments. The prefix is possessive,
 # because backtracking over many comments would take exponential time.
-_WRITES = re.compile(
+WRITES = re.compile(
     r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
     r"(?:(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CALL)\b"
     r"|COPY\b[^()]*(?:\([^()]*\))?\s*FROM\b"
@@ -343,15 +344,15 @@ class _Guard:
         self.session.info.pop(_GUARD, None)
         connection, self._connection = self._connection, None
         if connection is not None and not connection.closed:
-            _remove_listener(connection, "commit", self.check)
+            remove_listener(connection, "commit", self.check)
             if self._is_abort_check_deferred:
-                _remove_listener(connection, "after_cursor_execute", self._note_statement)
+                remove_listener(connection, "after_cursor_execute", self._note_statement)
         for other in self._others:
-            _remove_listener(other, "before_cursor_execute", _reject_write)
+            remove_listener(other, "before_cursor_execute", _reject_write)
 
     def protect(self, connection: sa.Connection) -> None:
         """Guard the connection on which the event is marked."""
-        _add_listener(connection, "commit", self.check)
+        add_listener(connection, "commit", self.check)
         self._connection = connection
         self._begun = self.session.get_transaction(), connection.get_transaction()
         if self.call is not None:
@@ -366,8 +367,8 @@ class _Guard:
             "after_cursor_execute": statements.after_execute,
         }
         for name, listener in listeners.items():
-            _add_listener(connection, name, listener)
-            self._until_exit.callback(_remove_listener, connection, name, listener)
+            add_listener(connection, name, listener)
+            self._until_exit.callback(remove_listener, connection, name, listener)
         self._until_exit.callback(statements.close_interrupted)
 
     def check_call(self, *_: object) -> None:
@@ -377,7 +378,7 @@ class _Guard:
 
     def defer_abort_check(self, connection: sa.Connection) -> None:
         """Check for an aborted transaction at the commit, unless a statement succeeds before it."""
-        _add_listener(connection, "after_cursor_execute", self._note_statement)
+        add_listener(connection, "after_cursor_execute", self._note_statement)
         self._is_abort_check_deferred = True
 
     def intact_connection(self) -> sa.Connection:
@@ -398,14 +399,14 @@ class _Guard:
             self._avoid_stale_reads(begun)
         elif begun.engine is not self._connection.engine and begun not in self._others:
             self._others.append(begun)
-            _add_listener(begun, "before_cursor_execute", _reject_write)
+            add_listener(begun, "before_cursor_execute", _reject_write)
         elif begun is not self._connection and begun not in self._others:
             # The handler has rolled back, perhaps because its connection was taken away.
             if self.call is not None and self.call.interruption is not None:
                 begun.invalidate()  # nothing would release its new locks
                 self.check_call()
-            _add_listener(begun, "commit", self.check)
-            self._until_exit.callback(_remove_listener, begun, "commit", self.check)
+            add_listener(begun, "commit", self.check)
+            self._until_exit.callback(remove_listener, begun, "commit", self.check)
 
     def _avoid_stale_reads(self, connection: sa.Connection) -> None:
         """Code that commits expects a new snapshot afterwards, which a savepoint does not give."""
@@ -480,42 +481,8 @@ def _reject_write(
     _context: object,
     _executemany: object,
 ) -> None:
-    if _WRITES.match(statement):
+    if WRITES.match(statement):
         raise UnitOfWorkError(
             f"the handler writes to {displayed_url(connection.engine)}, which is not committed "
             "atomically with the inbox: write only to the inbox's database"
         )
-
-
-def _add_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
-    """Like ``event.listen``, but works on connections of an ``execution_options()`` engine."""
-    try:
-        sa.event.listen(connection, name, listener)
-    except InvalidRequestError:
-        with _flat_dispatch(connection, name):
-            sa.event.listen(connection, name, listener)
-
-
-def _remove_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
-    """Undo ``_add_listener``."""
-    try:
-        sa.event.remove(connection, name, listener)
-    except InvalidRequestError:
-        with _flat_dispatch(connection, name):
-            sa.event.remove(connection, name, listener)
-
-
-@contextlib.contextmanager
-def _flat_dispatch(connection: sa.Connection, name: str) -> Iterator[None]:
-    """Work around SQLAlchemy 2.0.36, which rejects a target with two levels of parent dispatchers.
-
-    The private names are used only on versions that have this bug.
-    """
-    dispatch: Any = connection.dispatch
-    getattr(dispatch, name)  # binds the event to the real parent, so the engine's listeners run
-    parent = dispatch.parent
-    try:
-        dispatch.parent = parent.local
-        yield
-    finally:
-        dispatch.parent = parent
