@@ -360,6 +360,9 @@ def _inheriting(cls: type, custom: _Init, generated: _Init) -> _Init:
     """Use a base's custom constructor, but keep accepting the fields, as released programs pass."""
     signature = signature_of(custom)
     inherited = _with_defaults(cls, custom)
+    fields = {field.alias for field in attrs.fields(cls)}
+    # It may pass its **kwargs to a base class, which does not know these fields.
+    forwarded = fields - signature.parameters.keys() if _mentions(custom, "super") else set()
 
     @functools.wraps(custom)
     def construct(self: object, /, *args: object, **kwargs: object) -> None:
@@ -368,7 +371,8 @@ def _inheriting(cls: type, custom: _Init, generated: _Init) -> _Init:
         except TypeError:
             chosen = inherited if args else generated
         else:
-            chosen = inherited
+            has_only_fields = not args and kwargs.keys() <= fields
+            chosen = generated if has_only_fields and forwarded & kwargs.keys() else inherited
         chosen(self, *args, **kwargs)
 
     return construct
@@ -393,7 +397,10 @@ def _with_defaults(cls: type[Any], custom: _Init) -> _Init:
         custom(self, *args, **kwargs)
         for field in optional:
             if _needs_default(self, field):
-                setattr(self, field.name, _new_default(self, field))
+                default = _new_default(self, field)
+                # A released constructor may leave out a field whose checks reject its default.
+                with contextlib.suppress(TypeError, ValueError):
+                    setattr(self, field.name, default)
 
     return construct
 

@@ -185,3 +185,26 @@ def test_a_subclass_with_a_mixin_or_a_hook_keeps_its_generated_constructor():
 
     assert TaggedOrder(id=1, tag="gift").tag == "gift"
     assert CheckedOrder(id=1).is_checked
+
+
+def test_a_subclass_does_not_inherit_a_constructor_that_only_forwards_its_arguments():
+    class Order(AggregateRoot):
+        total: int = 0
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+
+    class RushOrder(Order):
+        pass
+
+    assert RushOrder(id=1, total=5).total == 5
+
+
+def test_a_custom_constructor_may_omit_a_field_that_rejects_its_own_default():
+    class Order(AggregateRoot):
+        total: int = attrs.field(default=None, converter=int)
+
+        def __init__(self, number):
+            self.id = number
+
+    assert vars(Order(1)).keys() & {"id", "total"} == {"id"}
