@@ -73,12 +73,16 @@ def enqueue(
         recorder.schedule_event(
             job.event_type, job.aggregate_id, job, name=JOB_TIMER, after=after, at=at
         )
-    elif _is_repetition(job):
+        return
+    if _is_repetition(job):
         now = dt.datetime.now(dt.UTC)
         message = outbox.encoding.encode_occurrence(job, now, aggregate_type=job.event_type)
-        recorder.write(with_own_key(message))
     else:
-        recorder.write(with_own_key(outbox.encoding.encode(job, aggregate_type=job.event_type)))
+        message = outbox.encoding.encode(job, aggregate_type=job.event_type)
+    # Any other job keeps its key, because a caller may pass a generated one to order two jobs.
+    if subscribers.may_be_superseded(job.event_type):
+        message = with_own_key(message)
+    recorder.write(message)
 
 
 @not_awaitable

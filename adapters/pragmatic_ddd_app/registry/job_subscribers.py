@@ -75,6 +75,15 @@ class JobSubscribers:
                 self._check(self.classes[name])
                 self._checked.add(name)
 
+    def may_be_superseded(self, event_type: str) -> bool:
+        """Return whether a subscriber of this job has ``latest_only``."""
+        job = self.classes[event_type]
+        with self._lock:
+            return any(
+                subscription.options.latest_only and runs_job(subscription, job)
+                for subscription in self._subscriptions.declared
+            )
+
     def register(
         self, connection: sa.Connection, event_types: Collection[str]
     ) -> Callable[[], None] | None:
