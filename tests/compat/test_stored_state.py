@@ -18,8 +18,7 @@ from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.inbox.watermark import SkippedRange
 from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import EventPlace
-from pragmatic_ddd_app import jobs
-from pragmatic_ddd_app.declarations import recurring
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_app.display import without_preamble
 from pragmatic_ddd_app.registry import inbox_groups
 from pragmatic_ddd_sqlalchemy import (
@@ -42,7 +41,7 @@ from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving.names import SubscriberKey
 from pragmatic_ddd_sqlalchemy.operations.moving.records import MoveRecords
 from pragmatic_ddd_sqlalchemy.sagas.handler import EARLY_HEADER
-from pragmatic_ddd_sqlalchemy.timers import firing, timeout_holds
+from pragmatic_ddd_sqlalchemy.timers import firing, scheduled_jobs, timeout_holds
 
 METADATA = sa.MetaData()
 INBOX = inbox_table(METADATA)
@@ -69,10 +68,10 @@ def stored(engine, table, columns):
         (tables.UNCONFIRMED_AT, dt.datetime(9999, 1, 1, tzinfo=dt.UTC)),
         (tables.CDC_RECEIPT, "cdc"),
         (tables.ERASED, '"(erased)"'),
-        (recurring.AGGREGATE_TYPE, "pragmatic-ddd.recurring"),
+        (TICK_AGGREGATE_TYPE, "pragmatic-ddd.recurring"),
         (stored_name("billing", "ship"), "namespace:billing:ship"),
         (inbox_groups.NO_GROUP, "(none)"),
-        (jobs._TIMER_NAME, "job"),
+        (scheduled_jobs.JOB_TIMER, "job"),
         (timeout_holds.HELD_PREFIX, "waits for event "),
         (EARLY_HEADER, "saga-early-event"),
         (firing.TIMER_HEADER, "saga-timer"),

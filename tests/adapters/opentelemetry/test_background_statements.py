@@ -55,7 +55,7 @@ def test_an_idle_application_records_no_spans(driver, durable, traces, tmp_path)
         app.subscriber("inbox", inbox=True)(handle_async if is_async else handle)
         statements = instrument(engine.sync_engine if is_async else engine, traces)
         expected = [
-            "DELETE FROM inbox_message",
+            "h.rowid FROM inbox_message" if driver == "sqlite" else "DELETE FROM inbox_message",
             "AS expired",
             *(["LISTEN", "pg_notify"] if has_notify else []),
             *(["ORDER BY due_at", "GROUP BY durable_delivery", "status_at <="] if durable else []),

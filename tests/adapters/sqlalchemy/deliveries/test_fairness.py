@@ -303,7 +303,8 @@ def test_only_a_fair_subscriber_sends_statements_for_fairness(warm_store, engine
     plain = min(count_statements(request_for(limit=2), number) for number in range(3))
     fair = min(count_statements(fair_request(limit=2), number) for number in range(3, 6))
 
-    expected = {"postgresql": (1, 12), "mysql": (7, 12), "sqlite": (7, 12)}
+    # SQLite first reads in a transaction of its own, because a claim locks the whole file.
+    expected = {"postgresql": (1, 12), "mysql": (7, 12), "sqlite": (10, 15)}
     assert (plain, fair) == expected[engine.dialect.name]
 
 
