@@ -87,9 +87,10 @@ class DeclaresSubscribers(ABC):
             depends_on: The names of subscribers that must have handled the event first.
             delivery: Whether the handler is called immediately or after the configured delay. With
                 ``durable=True``, ``delay`` replaces it.
-            allow_commit: Lets the handler pass its session to code that commits. ``commit()`` and
-                ``rollback()`` then act on a savepoint, and nothing is stored until the handler
-                returns. It needs ``Application(durable=True)`` or an inbox.
+            allow_commit: Lets the handler pass its session to short CRUD helpers that commit.
+                ``commit()`` and ``rollback()`` then act on a savepoint, and nothing is stored until
+                the handler returns, so a task that saves its progress should keep its own session.
+                It needs ``Application(durable=True)`` or an inbox.
             concurrency: How many aggregates each process handles at once. This and the following
                 arguments need ``Application(durable=True)``.
             batch_size: Passes a list of up to this many events, in one transaction.
