@@ -1,6 +1,6 @@
 """Cron jobs: recurring jobs whose ticks share one queue, and replace each other in it."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import ClassVar
 
 import attrs
@@ -28,12 +28,19 @@ class CronDeclaration:
     timezone: str
 
 
+@attrs.define(kw_only=True, eq=False)
 class CronJob(RecurringEvent):
-    """A schedule of ``Router.cron``. It has the same timer as ``Application.recurring``."""
+    """A schedule of ``Router.cron``. It has the same timer as ``Application.recurring``.
+
+    Attributes:
+        known_classes: The application's events and jobs.
+    """
 
     _KIND: ClassVar[str] = "cron job"
     _ARGUMENT: ClassVar[str] = "job"
     _EXPECTED: ClassVar[str] = "a job"
+
+    known_classes: Collection[type[DomainEvent]]
 
     def applied_to(self, subscription: Subscription) -> Subscription:
         """Return the subscription with these ticks, or raise ``SubscriptionError``."""
@@ -55,7 +62,7 @@ class CronJob(RecurringEvent):
             )
         if problem := redeclaration_problem(event_class):
             raise self._error(problem)
-        if event_class.event_type and not self.encoding.serializer.knows(event_class.event_type):
+        if event_class.event_type and event_class not in self.known_classes:
             raise self._error(
                 f"{name} has no subscriber: declare one on a router before you create the "
                 "application, or else add the class to Application(events=[...])"

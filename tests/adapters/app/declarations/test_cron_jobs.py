@@ -28,6 +28,11 @@ from tests.durable_brokers import Service
 ONCE = Retry(attempts=1)
 POLLING = {"durable.poll-interval": "100ms", "outbox.poll-interval": "100ms"}
 REJECTED_OPTIONS = ["condition", "unordered", "watermark"]
+OPTIONS_IN_CI = ["batch_size", "depends_on", "fair_by", "latest_only", "retry"]
+ALLOWED_OPTIONS = [
+    pytest.param(option, marks=[] if option in OPTIONS_IN_CI else [pytest.mark.slow])
+    for option in sorted(OPTIONS.keys() - REJECTED_OPTIONS)
+]
 # No tick is due while a test runs, unless the test fires it or advances the tester's clock.
 DAILY = f"0 {(dt.datetime.now(dt.UTC).hour + 12) % 24} * * *"
 DAY = 24 * HOUR
@@ -134,7 +139,7 @@ def test_only_the_ticks_of_one_cron_job_replace_each_other(new_engine, database)
     assert sorted(notes(database)) == ["first", "instance", "late", "second", "tick"]
 
 
-@pytest.mark.parametrize("option", sorted(OPTIONS.keys() - REJECTED_OPTIONS))
+@pytest.mark.parametrize("option", ALLOWED_OPTIONS)
 def test_a_failed_tick_is_replaced_with_each_subscriber_option(option, new_engine, database):
     outage = [True]
     arguments = OPTIONS[option].arguments
