@@ -86,6 +86,7 @@ CONNECTION_SLOT = "pragmatic_ddd.connection_slot"
 _GUARD = "pragmatic_ddd.inbox_guard"
 
 _MAX_ATTEMPTS = 8
+_MAX_LOST_SAVEPOINTS = 100
 _CANNOT_JOIN = (
     "the inbox cannot join a transaction, because it must commit before it reports an event as "
     "handled"
@@ -187,6 +188,7 @@ class HandlerTransactions(Generic[WorkT]):
         if session.in_transaction():  # do not close a transaction that the caller owns
             raise UnitOfWorkError(f"the session is already in a transaction: {_CANNOT_JOIN}")
         with contextlib.ExitStack() as slots, work, _Guard(session, watch) as guard:
+            slots.callback(_finish_closing, session)
 
             def connect() -> ReasonT | None:
                 # A busy pool or a database outage must not use up the handler's timeout.
@@ -293,6 +295,16 @@ class HandlerTransactions(Generic[WorkT]):
         else:
             with translated(connection), conflicts_translated():
                 session.commit()
+
+
+def _finish_closing(session: Session) -> None:
+    """Release the connection if ``close()`` has failed at a savepoint that no longer exists."""
+    # A statement that commits destroys all savepoints, and each call gets past one more of them.
+    for _ in range(_MAX_LOST_SAVEPOINTS):
+        if not session.in_transaction():
+            return
+        with contextlib.suppress(SQLAlchemyError):  # the first call's error is being raised
+            session.close()
 
 
 def _has_ended_in_savepoint(work: SqlAlchemyUnitOfWork) -> bool:

@@ -86,6 +86,7 @@ def test_the_dead_letter_blocks_its_successors_and_can_be_replayed(app, database
     assert calls == ["a1", "a2", "a2", "a3", "a4"]
     assert "transaction early" in caplog.text
     assert "will retry" not in caplog.text
+    eventually(lambda: app.engine.pool.checkedout() == 0)
 
 
 @mainly_on_mariadb
