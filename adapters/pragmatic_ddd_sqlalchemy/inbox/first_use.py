@@ -8,9 +8,10 @@ from contextvars import ContextVar
 import attrs
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
-from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT_ADVICE, refuse_commit
+from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT_ADVICE
 
 # No event precedes a checkout, but each goes through one of the first two. The third creates
 # savepoints, whose rollback must not undo the deferred work.
@@ -41,11 +42,17 @@ def on_first_use(
     own = {name: attributes[name] for name in _METHODS if name in attributes}
     for name in _METHODS:
         attributes[name] = functools.partial(first_use.call, getattr(session, name))
-    attributes["begin"] = functools.partial(_begin_savepoint, attributes["begin"])
+    refusals: list[Exception] = []
+    attributes["begin"] = functools.partial(_begin_savepoint, attributes["begin"], refusals)
     try:
         yield
         first_use.ensure()
-    except Exception:
+    except Exception as error:
+        # A handler can recover from a refused begin(), so an unrelated failure is still retried.
+        call = current_call.get()
+        for refusal in refusals:
+            if call is not None and refusal in (error, error.__cause__, error.__context__):
+                call.commit_refusal = refusal
         if not isinstance(first_use.failure, Exception):
             raise
     finally:
@@ -56,12 +63,18 @@ def on_first_use(
         raise first_use.failure
 
 
-def _begin_savepoint(begin: Callable[..., object], nested: bool = False) -> object:  # noqa: FBT001, FBT002  # Session.begin's signature
+def _begin_savepoint(
+    begin: Callable[..., object],
+    refusals: list[Exception],
+    nested: bool = False,  # noqa: FBT001, FBT002  # Session.begin's signature
+) -> object:
     if not nested:
-        raise refuse_commit(
+        refusal = UnitOfWorkError(
             "the handler must not begin a transaction: remove session.begin(), because its changes "
-            "are committed when it returns"
+            f"are committed when it returns. {ALLOW_COMMIT_ADVICE}"
         )
+        refusals.append(refusal)
+        raise refusal
     return begin(nested=True)
 
 

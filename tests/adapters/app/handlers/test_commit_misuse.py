@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import datetime as dt
 
 import pytest
 import sqlalchemy as sa
@@ -58,6 +59,22 @@ def test_a_refused_commit_is_a_dead_letter_at_once(app, database):
 
     assert (states(database), notes(database)) == ([("FAILED", 1)] * 4, [])
     assert "SessionScope" in last_error(database)
+
+
+def test_a_handler_that_recovers_from_a_refused_begin_is_retried(app, database):
+    calls = []
+
+    @app.subscriber("notes")
+    def write(event: Step, session: orm.Session):
+        with contextlib.suppress(UnitOfWorkError):
+            session.begin()
+        calls.append(event)
+        if len(calls) == 1:
+            raise RetryLater(dt.timedelta())
+
+    handle(app, database, "a1")
+
+    assert states(database) == [("DONE", 0)]
 
 
 def test_a_refused_commit_spares_the_rest_of_its_batch(app, database):
