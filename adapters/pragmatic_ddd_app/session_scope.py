@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import ThreadLocalRegistry
 
 from pragmatic_ddd.application.arguments import safe_repr
@@ -91,6 +91,27 @@ def new_scoped_session(scoped: ScopedSession) -> Iterator[Session | AsyncSession
         last = current_session(scoped)  # the handler may have called remove()
         if last is not None and (last.autobegin or last.in_transaction()):
             last.commit()
+
+
+@contextlib.contextmanager
+def adopting_transaction(session: Session) -> Iterator[None]:
+    """Make a task's first ``begin()`` return the transaction that middleware has already begun."""
+    unclaimed = session.get_transaction()
+    begin_new = session.begin
+
+    def begin(nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002  # Session.begin's signature
+        nonlocal unclaimed
+        current = session.get_transaction()
+        if nested or current is None or current is not unclaimed:
+            return begin_new(nested=nested)
+        unclaimed = None
+        return current
+
+    vars(session)["begin"] = begin
+    try:
+        yield
+    finally:
+        del vars(session)["begin"]
 
 
 def current_session(scoped: ScopedSession | None) -> Session | None:

@@ -25,12 +25,14 @@ from pragmatic_ddd_app.middleware import Manager, Middleware, Run, enter, needs_
 from pragmatic_ddd_app.session_scope import (
     ScopedSession,
     SessionScope,
+    adopting_transaction,
     current_session,
     installed,
     is_thread_local,
     new_scoped_session,
 )
 from pragmatic_ddd_app.wiring.sessions import Sessions, sync_session_of
+from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import (
     SelectedSchemas,
     accepting_schema_map,
@@ -129,6 +131,7 @@ class Scopes:
             enters_layers = self.layers and (session is not None or self.scoped is not None)
             if enters_layers:
                 stack.enter_context(schemas.watching())  # it must include SessionScope's commit
+            has_real_commits = session is None
             if self.scoped is not None and session is None:
                 session = stack.enter_context(new_scoped_session(self.scoped))
             elif self.scoped is not None and session is not None:
@@ -138,8 +141,19 @@ class Scopes:
                 for layer in self.layers:
                     enter(stack, layer, (context, session), run)
                 schemas.keep(sync_session_of(session))
+                if has_real_commits:
+                    stack.enter_context(adopting_transaction(sync_session_of(session)))
+                stack.enter_context(self._inside_layers(sync_session_of(session)))
             get_service = None
             if self.container is not None:
                 get_service = self.container.enter(stack, context, session, run)
             with noting_leftovers():
                 yield get_service
+
+    @contextlib.contextmanager
+    def _inside_layers(self, session: Session) -> Iterator[None]:
+        """Make what the middleware has set up, such as a search path, apply to every write."""
+        if ALLOW_COMMIT in session.info:
+            session.begin()  # a new savepoint, so that the handler's rollback() keeps that set-up
+        yield
+        (current_session(self.scoped) or session).flush()  # before the middleware undoes it

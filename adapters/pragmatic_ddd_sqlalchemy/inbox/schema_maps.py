@@ -1,7 +1,8 @@
-"""Lets a handler or its middleware select a tenant's schema with ``schema_translate_map``."""
+"""Lets a handler or its middleware select a tenant's schema, and keeps it across commits."""
 
 import contextlib
 import functools
+import re
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any
@@ -10,6 +11,11 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, SessionTransaction
 
+from pragmatic_ddd_sqlalchemy.connections.listeners import add_listener, remove_listener
+
+_LOCAL_SETTING = re.compile(
+    r"\s*(?:SET\s+LOCAL|SELECT\s+(?:pg_catalog\.)?set_config)\b", re.IGNORECASE
+)
 _OPTION = "schema_translate_map"
 _EARLIER_MAPS = "pragmatic_ddd.earlier_schema_maps"  # keys in ``Session.info``
 _SELECTED = "pragmatic_ddd.selected_schemas"
@@ -54,6 +60,7 @@ class SelectedSchemas:
     """Applies the maps that middleware has selected to the later transactions of an attempt.
 
     A commit releases the connection, so the next row would otherwise enter the default schema.
+    It also ends PostgreSQL's ``SET LOCAL``, so the middleware's settings are repeated too.
 
     Attributes:
         applies_to: Returns whether a session belongs to the attempt.
@@ -62,6 +69,9 @@ class SelectedSchemas:
     applies_to: Callable[[Session], bool]
     _connections: list[sa.Connection] = attrs.field(factory=list, init=False)
     _kept: dict[sa.Engine, object] | None = attrs.field(default=None, init=False)
+    # Statements with their parameters, whose form depends on the driver.
+    _settings: list[tuple[sa.Engine, str, Any]] = attrs.field(factory=list, init=False)
+    _listeners: contextlib.ExitStack = attrs.field(factory=contextlib.ExitStack, init=False)
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -71,9 +81,11 @@ class SelectedSchemas:
             yield
         finally:
             _current.reset(token)
+            self._listeners.close()
 
     def keep(self, session: Session) -> None:
         """Keep the maps so far. One that the handler selects lasts for a transaction, as usual."""
+        self._listeners.close()
         self._kept = {
             connection.engine: _map_of(connection)
             for connection in self._connections
@@ -82,11 +94,26 @@ class SelectedSchemas:
         session.info[_SELECTED] = self  # for the commit that follows a non-durable handler
 
     def after_begin(self, session: Session, connection: sa.Connection) -> None:
-        """Note a new transaction, or give it the map."""
+        """Note a new transaction, or give it the map and the settings."""
         if self._kept is None:
             self._connections.append(connection)
-        elif connection.engine in self._kept and not _has_own_map(connection):
+            self._record_settings(connection)
+            return
+        if connection.engine in self._kept and not _has_own_map(connection):
             _apply(self._kept[connection.engine], session, connection)
+        for engine, statement, parameters in self._settings:
+            if engine is connection.engine:
+                connection.exec_driver_sql(statement, parameters).close()
+
+    def _record_settings(self, connection: sa.Connection) -> None:
+        def record(
+            _connection: object, _cursor: object, statement: str, parameters: object, *_: object
+        ) -> None:
+            if _LOCAL_SETTING.match(statement):
+                self._settings.append((connection.engine, statement, parameters))
+
+        add_listener(connection, "after_cursor_execute", record)
+        self._listeners.callback(remove_listener, connection, "after_cursor_execute", record)
 
 
 @functools.cache

@@ -7,9 +7,12 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd_app import SessionScope
+from pragmatic_ddd_app import Retry, SessionScope
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.app.scopes.host import Note, Write, on_every_database, sync_only
+from tests.databases import EVERY_DATABASE
+
+on_postgresql = pytest.mark.parametrize("url", EVERY_DATABASE[1:2], indirect=True)
 
 
 @pytest.fixture
@@ -107,3 +110,91 @@ def test_it_needs_a_session_and_cannot_suppress_a_failure(host):
     assert len(host.deliver(middleware=[suppress])) == 1
     assert entered == {"write"}
     assert host.notes() == []
+
+
+def test_a_task_can_begin_the_transaction_that_middleware_has_used(host, tenant):
+    def write(job: Write):
+        for text in ("first", "second"):
+            with host.scoped.begin(), host.scoped.begin_nested():
+                host.scoped.add(Note(text=text))
+        raise ValueError
+
+    async def write_async(job: Write):
+        for text in ("first", "second"):
+            async with host.scoped.begin(), host.scoped.begin_nested():
+                host.scoped.add(Note(text=text))
+        raise ValueError
+
+    subscribe = host.router.subscriber("write", retry=Retry(attempts=1))
+    subscribe(write_async if host.is_async else write)
+
+    host.deliver(middleware=[selecting(host, tenant), SessionScope(host.scoped)])
+
+    assert host.notes(f"{tenant}.notes") == ["first", "second"]
+
+
+@sync_only
+@on_postgresql
+def test_pending_changes_are_written_before_the_middleware_ends(host, tenant):
+    @contextlib.contextmanager
+    def select(context, session):
+        session.execute(sa.text(f"SET search_path = {tenant}"))
+        yield
+        session.connection().exec_driver_sql("RESET search_path")
+
+    @host.task
+    def moved(job: Write):
+        host.session.add(Note(text="scoped"))
+
+    @host.task
+    def atomic(job: Write, session: orm.Session):
+        session.add(Note(text="parameter"))
+
+    host.deliver(middleware=[select, SessionScope(host.scoped)])
+
+    assert host.notes() == []
+    assert host.notes(f"{tenant}.notes") == ["parameter", "scoped"]
+
+
+@sync_only
+@on_postgresql
+def test_a_rollback_under_allow_commit_keeps_the_middlewares_statements(host, tenant, caplog):
+    @contextlib.contextmanager
+    def select(context, session):
+        session.execute(sa.text(f"SET LOCAL search_path = {tenant}"))
+        yield
+
+    @host.router.subscriber("write", allow_commit=True)
+    def write(job: Write, session: orm.Session):
+        session.rollback()
+        session.add(Note(text=job.text))
+
+    host.deliver(middleware=[select])
+
+    assert host.notes() == []
+    assert host.notes(f"{tenant}.notes") == ["note"]
+    assert caplog.messages == []
+
+
+@on_postgresql
+@pytest.mark.parametrize(
+    "statement", ["SET LOCAL search_path = {}", "SELECT set_config('search_path', :name, true)"]
+)
+def test_local_settings_outlast_a_real_commit_but_not_the_attempt(host, tenant, statement):
+    schemas = [tenant]
+
+    @contextlib.contextmanager
+    def select(context, session):
+        if schemas:
+            host.session.execute(sa.text(statement.format(tenant)), {"name": schemas.pop()})
+        yield
+
+    @host.task
+    def write(job: Write):
+        host.session.commit()
+        host.session.add(Note(text="note"))
+
+    host.deliver("first", "second", middleware=[select, SessionScope(host.scoped)])
+
+    assert host.notes(f"{tenant}.notes") == ["note"]
+    assert host.notes() == ["note"]
