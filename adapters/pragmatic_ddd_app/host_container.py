@@ -40,8 +40,7 @@ class HostContainer:
         if not (is_function and opens_manager(function)):
             raise TypeError(
                 "container must be a punq.Container, or a function that returns a context manager, "
-                "such as lambda context, session: services({Session: session}), got "
-                f"{safe_repr(function)}"
+                f"such as lambda context: services(), got {safe_repr(function)}"
             )
         return HostContainer(function, takes_session(function))
 

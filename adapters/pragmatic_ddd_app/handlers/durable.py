@@ -117,6 +117,7 @@ class DurableHandlers:
             batch_key=self._batch_key(subscription),
             saga_key=subscription.saga.id_of if subscription.saga else None,
             timeout=subscription.options.timeout or self.default_timeout,
+            is_ordered=subscription.options.ordered,
             latest_only=subscription.options.latest_only,
             cron_ticks=subscription.cron_ticks,
             conflicts=(ConcurrencyError, StaleDataError),  # from the commit, or an earlier flush

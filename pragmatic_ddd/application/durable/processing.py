@@ -49,7 +49,7 @@ from pragmatic_ddd.application.metrics import report_throttling, report_timeout
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
 from pragmatic_ddd.domain.callables import is_true
-from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.events import DomainEvent, is_default_job_key
 from pragmatic_ddd.errors import (
     BroadcastSendError,
     BrokerUnavailableError,
@@ -562,8 +562,11 @@ class _Attempt:
             is_first = delivery.attempts == _QUIET_CONFLICTS
             if delivery.attempts < _QUIET_CONFLICTS:
                 retry_level = logging.INFO
+        is_independent = not self.handler.is_ordered or is_default_job_key(message.aggregate_id)
         if is_dead and self.handler.is_cron_tick(message):
             outcome = "dead-lettered it; the next tick replaces it"
+        elif is_dead and is_independent:
+            outcome = "dead-lettered it; it needs a replay or skip"
         elif is_dead and self.handler.latest_only:
             outcome = "dead-lettered it; a later event of the same type supersedes it"
         elif is_dead:

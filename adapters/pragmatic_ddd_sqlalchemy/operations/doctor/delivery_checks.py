@@ -55,10 +55,13 @@ def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
     if status.failed and status.blocked:
         first = status.blocked[0]
         letters = counted(status.failed, "dead letter")
+        # Nothing waits for a cron tick, a job without a key or an unordered event.
+        is_blocking = any(blocked.waiting for blocked in status.blocked)
+        effect = "; until then, later events of the same aggregate wait" if is_blocking else ""
         yield warning(
             f"{_subject(status)} has {letters}, such as {first.message_id}: {first.error}",
             f"fix the cause and run `pragmatic-ddd replay --subscriber {_arguments(status)} "
-            "--all`, or skip them; until then, later events of the same aggregate wait",
+            f"--all`, or skip them{effect}",
         )
     if status.keeps_failing:
         yield warning(

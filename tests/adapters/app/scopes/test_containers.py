@@ -134,7 +134,7 @@ def test_misuse_of_a_container_is_rejected(host):
     @host.router.subscriber("write")
     async def write(job: Write, notebook: Notebook): ...
 
-    with pytest.raises(TypeError, match="or a function that returns"):
+    with pytest.raises(TypeError, match=r"or a function that .* lambda context: services\(\)"):
         host.create(container=services)
     app = host.create(container=lambda _, session: services({orm.Session: session}))
     with pytest.raises(SubscriptionError, match="the container takes a session"):
