@@ -54,7 +54,7 @@ def test_doctor_names_the_subscriber_and_the_setting_of_each_broker(engine, url,
     assert finding.startswith("DELAYED subscriber 'cancel-unpaid' runs immediately")
     assert f"set {key}" in finding
     assert "rocketmq-grpc.delay" in finding
-    assert findings(app, roles="write,relay") == []
+    assert findings(app, roles="write,relay") == [finding]
     assert findings(delayed_app(engine, settings={key: value}, **arguments)) == []
 
 

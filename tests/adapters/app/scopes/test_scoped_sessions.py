@@ -87,9 +87,12 @@ def test_an_invalid_result_commits_nothing(host):
 
 
 @pytest.mark.parametrize("url", EVERY_DATABASE[1:2], indirect=True)
-def test_a_caught_error_that_aborted_the_transaction_fails_the_attempt(host):
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_caught_error_that_aborted_the_transaction_fails_the_attempt(host, is_replaced):
     @host.task
     def write(job: Write):
+        if is_replaced:
+            host.scoped.registry.clear()  # as remove() does
         host.session.execute(sa.insert(Note).values(text="lost"))
         with contextlib.suppress(sa.exc.IntegrityError):
             host.session.execute(sa.insert(Note).values(text="lost"))
