@@ -118,6 +118,7 @@ class DeliveryProcessor:
         outages: The handlers that cannot reach the database.
         supervisor: Runs and ends the calls.
         tracebacks: The tracebacks that need not be logged again.
+        stopped: Set once results are no longer recorded, although a handler may still run.
     """
 
     store: IDeliveryStore
@@ -128,6 +129,7 @@ class DeliveryProcessor:
     outages: HandlerOutages = attrs.field(factory=HandlerOutages, init=False)
     supervisor: CallSupervisor = attrs.field(factory=CallSupervisor, init=False)
     tracebacks: LoggedTracebacks = attrs.field(factory=LoggedTracebacks, init=False)
+    stopped: threading.Event = attrs.field(factory=threading.Event, init=False)
     _throttles: dict[str, Throttle] = attrs.field(factory=dict, init=False)
     _isolation: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
@@ -337,7 +339,8 @@ class _Attempt:
         """Return whether a failed call's marks are stored, or ``None`` to let the release check."""
         if not call.open_marks:
             return False
-        if isinstance(error, InboxUnavailableError):
+        # After the shutdown, the check would open a connection that nothing closes.
+        if isinstance(error, InboxUnavailableError) or self.processor.stopped.is_set():
             return None
         marked = [mark.delivery for mark in call.open_marks]
         check = functools.partial(self.processor.store.is_any_done, marked)

@@ -266,6 +266,7 @@ class DeliveryScheduler:
             self._claiming_on_insert.release()
         while (wait := self._round()) < end - time.monotonic() and self._to_release:
             time.sleep(wait)
+        self._processor.stopped.set()
         for item in self.running():
             _logger.error(
                 "subscriber %r is still handling event %s after durable.shutdown-timeout; unless "
