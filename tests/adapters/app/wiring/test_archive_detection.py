@@ -6,8 +6,8 @@ import attrs
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
-from pragmatic_ddd_app.declarations import recurring
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
@@ -99,9 +99,9 @@ def test_the_command_needs_an_application_even_if_the_default_archive_is_empty(e
 
 
 def test_recurring_events_do_not_identify_an_archive(engine):
-    send_and_purge(new_store(engine, archive="outbox_archive"), recurring.AGGREGATE_TYPE)
+    send_and_purge(new_store(engine, archive="outbox_archive"), TICK_AGGREGATE_TYPE)
 
-    assert send_and_purge(new_store(engine, "billing_outbox"), recurring.AGGREGATE_TYPE) == 1
+    assert send_and_purge(new_store(engine, "billing_outbox"), TICK_AGGREGATE_TYPE) == 1
 
 
 def test_doctor_warns_about_a_relay_without_the_archive(engine):

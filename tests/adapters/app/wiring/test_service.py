@@ -137,7 +137,7 @@ def test_a_service_starts_quietly_and_leaves_sqlite_alone(new_engine, tmp_path, 
         ({"broker": redis_url(), "topic": "orders"}, "shop"),
         ({"broker": redis_url(), "topic": "orders", "group": "sales"}, "sales"),
         ({"broker": redis_url(), "topic": "a", "settings": {"redis.consumer-group": "eu"}}, "eu"),
-        ({"durable": False, "routers": []}, "shop"),
+        ({"durable": False, "routers": [], "events": [Write]}, "shop"),
     ],
 )
 def test_the_name_is_only_the_default_group(new_service, options, group):

@@ -175,6 +175,8 @@ def test_plans_for_an_empty_table_do_not_scan_a_burst(warm_store, engine, databa
     admin = database.execution_options(isolation_level="AUTOCOMMIT")
     emptying = "DELETE FROM durable_queue" if has_dead_rows else "TRUNCATE durable_queue"
     with admin.connect() as connection:
+        # It would replace the statistics that this test sets up.
+        connection.exec_driver_sql("ALTER TABLE durable_queue SET (autovacuum_enabled = false)")
         for statement in (ADD_QUEUES, "ANALYZE durable_queue", emptying, "ANALYZE durable_queue"):
             connection.exec_driver_sql(statement)
     for number in range(1, 13):  # until the statements are prepared, and have generic plans
