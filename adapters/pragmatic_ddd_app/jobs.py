@@ -15,9 +15,9 @@ from pragmatic_ddd.domain.typed_ids import (
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
 from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers, no_subscriber_error
+from pragmatic_ddd_app.session_arguments import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_app.wiring.arguments import checked_headers
 from pragmatic_ddd_app.wiring.awaiting import not_awaitable
-from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import JOB_TIMER, with_own_key
 
 

@@ -14,9 +14,9 @@ from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Job
 from pragmatic_ddd.domain.entity import id_of, is_identified_by, message_key
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
+from pragmatic_ddd_app.session_arguments import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_app.wiring.arguments import checked_headers
 from pragmatic_ddd_app.wiring.awaiting import not_awaitable
-from pragmatic_ddd_app.wiring.sessions import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
 

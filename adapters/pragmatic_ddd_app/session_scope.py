@@ -13,7 +13,7 @@ from sqlalchemy.util import ThreadLocalRegistry
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_app.wiring.sessions import sync_session_of
+from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
 from pragmatic_ddd_sqlalchemy.errors import translated
 

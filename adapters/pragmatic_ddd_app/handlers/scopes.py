@@ -22,6 +22,7 @@ from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.handlers.leftovers import noting_leftovers
 from pragmatic_ddd_app.host_container import GetService, HostContainer
 from pragmatic_ddd_app.middleware import Manager, Middleware, Run, enter, needs_loop, takes_session
+from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_app.session_scope import (
     ScopedSession,
     SessionScope,
@@ -31,7 +32,7 @@ from pragmatic_ddd_app.session_scope import (
     is_thread_local,
     new_scoped_session,
 )
-from pragmatic_ddd_app.wiring.sessions import Sessions, sync_session_of
+from pragmatic_ddd_app.wiring.sessions import Sessions
 from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import (
     SelectedSchemas,

@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.mapping.defaults import Defaults
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
 from pragmatic_ddd_sqlalchemy.mapping.loaded_types import watch_rounding, watch_time_zones
 from pragmatic_ddd_sqlalchemy.mapping.value_objects import value_attribute
-from pragmatic_ddd_sqlalchemy.unmapped_fields import unmapped_attributes
+from pragmatic_ddd_sqlalchemy.session.unmapped_fields import unmapped_attributes
 
 _POSITION = "position"
 

@@ -12,7 +12,7 @@ from sqlalchemy.orm import class_mapper
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
-from pragmatic_ddd_sqlalchemy.unmapped_fields import find_unmapped
+from pragmatic_ddd_sqlalchemy.session.unmapped_fields import find_unmapped
 
 # What MySQL and MariaDB round a type to if it has no precision, and the type to use instead.
 _MYSQL_ROUNDING = {

@@ -11,8 +11,8 @@ import atexit
 import functools
 import os
 import sys
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 from sqlalchemy.orm.attributes import instance_state
@@ -26,11 +26,11 @@ from pragmatic_ddd.application.unstored_events import (
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import pending_state
 from pragmatic_ddd.domain.model import ORM_STATE
+from pragmatic_ddd.ports import OutboxMessage, StoredMessage
+from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.failures import is_failing, watch_flask
-
-if TYPE_CHECKING:
-    from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
 
 # A key in ``Session.info``. An application sets it on the session that it gives to a handler.
 OWNED_BY_HANDLER = "pragmatic_ddd.owned_by_handler"
@@ -51,17 +51,42 @@ _DETACHED = (
 )
 
 # Python does not promise to finalize the objects that are alive at exit.
-_watched: "WeakValueDictionary[int, OutboxSession | _DetachedEvents]" = WeakValueDictionary()
+_watched: "WeakValueDictionary[int, _ISession | _DetachedEvents]" = WeakValueDictionary()
 
 
-def watch_until_exit(owner: "OutboxSession | _DetachedEvents") -> None:
+class ISessionWork(Protocol):
+    """The members of ``SessionWork``, which depends on this module."""
+
+    stack: FrameStack | None
+    waiting: dict[State, AggregateRoot]
+    waiting_records: list[OutboxMessage | TimerChange]
+    committed: Sequence[StoredMessage] | None
+    late_names: Sequence[str]
+    may_have_unstored: bool
+
+    def dismiss_unstored(self) -> None: ...
+
+
+class _ISession(Protocol):
+    """The members of ``OutboxSession``, likewise."""
+
+    autobegin: bool
+
+    @property
+    def info(self) -> Mapping[object, object]: ...
+
+    @property
+    def outbox_work(self) -> ISessionWork: ...
+
+
+def watch_until_exit(owner: "_ISession | _DetachedEvents") -> None:
     """Report the owner's events when the process exits, if it still exists then."""
     _register_process_hooks()
     watch_flask()  # it may have been imported after the outbox was attached
     _watched[id(owner)] = owner
 
 
-def report_close(session: "OutboxSession") -> None:
+def report_close(session: _ISession) -> None:
     """Report what a session that is about to close has not stored."""
     work = session.outbox_work
     if not _is_reportable(session):
@@ -82,7 +107,7 @@ def report_close(session: "OutboxSession") -> None:
     work.late_names = ()  # the warning has included them
 
 
-def late_names(session: "OutboxSession") -> list[str]:
+def late_names(session: _ISession) -> list[str]:
     """Name what was raised while a commit was ending, and now waits for the next transaction."""
     work = session.outbox_work
     # Without autobegin, everything that is raised between two transactions waits.
@@ -97,7 +122,7 @@ def report_late(names: Iterable[str]) -> None:
     warn_unstored(names, _LATE)
 
 
-def report_abandoned(session: "OutboxSession") -> None:
+def report_abandoned(session: _ISession) -> None:
     """Report what a session that can no longer be used has not stored."""
     work = session.outbox_work
     if work.may_have_unstored and _is_reportable(session):
@@ -105,7 +130,7 @@ def report_abandoned(session: "OutboxSession") -> None:
     work.dismiss_unstored()
 
 
-def report_unit_of_work(session: "OutboxSession", registered: Iterable[AggregateRoot]) -> None:
+def report_unit_of_work(session: _ISession, registered: Iterable[AggregateRoot]) -> None:
     """Report what a unit of work loses by ending without a commit or a rollback."""
     work = session.outbox_work
     if _is_reportable(session):
@@ -184,7 +209,7 @@ def _report_at_exit() -> None:
             report_abandoned(owner)
 
 
-def _is_reportable(session: "OutboxSession") -> bool:
+def _is_reportable(session: _ISession) -> bool:
     work = session.outbox_work
     if session.info.get(HANDLES_EVENTS):
         return False
@@ -195,24 +220,24 @@ def _is_reportable(session: "OutboxSession") -> bool:
     return stack is None or stack.frames[0].transaction.is_active
 
 
-def _aggregates(work: "SessionWork") -> list[AggregateRoot]:
+def _aggregates(work: ISessionWork) -> list[AggregateRoot]:
     tracked = () if work.stack is None else work.stack.aggregates
     return [*work.waiting.values(), *tracked]
 
 
-def _names(work: "SessionWork", aggregates: list[AggregateRoot]) -> list[str]:
+def _names(work: ISessionWork, aggregates: list[AggregateRoot]) -> list[str]:
     frames = () if work.stack is None else work.stack.frames
     records = [record for frame in frames for record in frame.records]
     return unstored_names(aggregates, [*work.waiting_records, *records])
 
 
-def _advice(work: "SessionWork") -> str:
+def _advice(work: ISessionWork) -> str:
     if work.committed is None:
         return _ADVICE
     return f"{_ADVICE}; {_LISTENER_ADVICE}"
 
 
-def _may_be_saved_elsewhere(work: "SessionWork", aggregate: AggregateRoot) -> bool:
+def _may_be_saved_elsewhere(work: ISessionWork, aggregate: AggregateRoot) -> bool:
     """Return whether the session has only loaded the aggregate, which then keeps its events."""
     if ORM_STATE not in vars(aggregate):
         return False

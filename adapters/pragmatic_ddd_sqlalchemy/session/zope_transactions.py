@@ -5,15 +5,18 @@ Events and jobs are not written until the commit, so a session that has any is m
 
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from sqlalchemy.orm import Session
 
-if TYPE_CHECKING:
-    from pragmatic_ddd_sqlalchemy.session.tracking import SessionWork
+from pragmatic_ddd_sqlalchemy.session.unstored import ISessionWork
 
 
-def join_zope_transaction(session: Session, work: "SessionWork") -> None:
+class _IZopeWork(ISessionWork, Protocol):
+    zope_transaction: object
+
+
+def join_zope_transaction(session: Session, work: _IZopeWork) -> None:
     """Make the session's transaction manager commit its events, if it has such a manager."""
     registration = _registration_of(session)
     if registration is None or registration.initial_state == "readonly":

@@ -8,7 +8,7 @@ import contextlib
 import json
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import attrs
 import sqlalchemy as sa
@@ -17,10 +17,7 @@ from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import Values
-
-if TYPE_CHECKING:
-    from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
-
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 
 _logger = logging.getLogger(__name__)
 
@@ -30,6 +27,18 @@ JOB_TIMER = "job"  # a job replaces or cancels the timer with this name
 _KEYS_PER_QUERY = 500
 
 
+class _ITimerRows(Protocol):
+    """What jobs need of ``TimerRows``, which owns ``ScheduledJobs``."""
+
+    tables: DurableTables
+
+    def key_of(self, owner: tuple[str, str]) -> str: ...
+
+    def put(
+        self, connection: sa.Connection, rows: Sequence[Values], *, replace: bool = True
+    ) -> None: ...
+
+
 class ScheduledJobs:
     """The rules for the timers of jobs.
 
@@ -37,7 +46,7 @@ class ScheduledJobs:
         propagate: The headers that tell tenants apart.
     """
 
-    def __init__(self, timers: "TimerRows") -> None:
+    def __init__(self, timers: _ITimerRows) -> None:
         self.propagate: Sequence[str] = ()
         self._timers = timers
         self._reported: set[str] = set()

@@ -11,7 +11,7 @@ from sqlalchemy.ext import asyncio as aio
 from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd_app import Application, Job, Retry, Router, enqueue
-from pragmatic_ddd_app.wiring.sessions import sync_session_of
+from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.app.execution.bank import ASYNC_DRIVERS
 from tests.adapters.app.shop import column

@@ -12,7 +12,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext, SessionScope
-from pragmatic_ddd_app.wiring.sessions import sync_session_of
+from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.app.scopes.host import Note, Write, on_every_database, sync_only
 

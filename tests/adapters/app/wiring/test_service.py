@@ -17,7 +17,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_app.moves import ApplicationMoves
-from pragmatic_ddd_app.wiring.service_options import ServiceOptions
+from pragmatic_ddd_app.service_options import ServiceOptions
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, make_sqlite_safe, outbox_table
 from tests.adapters.sqlalchemy.durable.service import (
