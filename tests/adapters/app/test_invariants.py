@@ -323,6 +323,9 @@ def test_an_invalid_row_can_be_read_and_then_repaired_or_deleted(app, is_repaire
             session.delete(van)
         session.commit()
 
+    capacities = column(app.engine, "SELECT capacity FROM vans WHERE id = 1")
+    assert capacities == ([4] if is_repaired else [])
+
 
 @pytest.mark.parametrize("is_joined", [False, True])
 @pytest.mark.parametrize("origin", ["new", "loaded", "detached"])
