@@ -1,7 +1,6 @@
 """Relay rounds that prefetch the next batches while one is being sent."""
 
 import datetime as dt
-import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -232,17 +231,25 @@ def test_a_failed_prefetch_is_retried(
     assert sorted(sent_by(publisher)) == sorted([*_NAMES, "n0", "n1", "n2", "n3"])
 
 
-def test_nothing_is_prefetched_after_a_slow_batch() -> None:
-    ticks = itertools.count(0.0, 3.0)  # each reading is three seconds later than the last
+def test_nothing_is_prefetched_after_a_slow_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{RelayRounds.__module__}.SLOW_BATCH_SECONDS", 600)  # a stand-in claims
+    sent = []
 
     def now() -> float:
-        return next(ticks)
+        """Advance only with the sends, however often other threads read the clock."""
+        return 4.0 * len(sent)
+
+    def send_slowly(message: OutboxMessage, confirm: Callable[[], Receipt]) -> Receipt:
+        sent.append(message)
+        return confirm()
 
     store = ConcurrentStore(SettableClock(), monotonic=now)
     store.store([a_message(str(number), of=str(number)) for number in range(8)])
     publisher = ScriptedPublisher(longest_call=seconds(1))
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG, monotonic=now)
     held = Held()
+    for number in range(6):
+        publisher.on(str(number), send_slowly)
     publisher.on("6", held)
 
     relay.start()
