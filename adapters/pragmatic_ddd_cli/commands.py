@@ -1,13 +1,15 @@
 """The commands of ``pragmatic-ddd``. Their docstrings are the help text."""
 
 import asyncio
+import contextlib
 import datetime as dt
 import enum
+import faulthandler
 import functools
 import os
 import sys
 from collections.abc import Callable, Sequence
-from typing import Annotated, TypeVar, cast
+from typing import Annotated, Any, TypeVar, cast
 
 import attrs
 import sqlalchemy as sa
@@ -27,8 +29,9 @@ from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.registry.selection import Selection
+from pragmatic_ddd_app.runtime.forced_exit import ForcedExit
 from pragmatic_ddd_app.runtime.health import health_server
-from pragmatic_ddd_app.runtime.lifecycle import run_until_signal
+from pragmatic_ddd_app.runtime.lifecycle import Lifecycle
 from pragmatic_ddd_cli import (
     cdc,
     dead_letters,
@@ -188,25 +191,37 @@ def run(
         )
     roles = "relay,consume" if roles is None else roles
 
+    with contextlib.suppress(OSError, ValueError, AttributeError):  # stderr is not a file
+        faulthandler.enable()  # a native crash would otherwise leave no trace
+    forced_exit = ForcedExit()
+
+    def prepare(application: Application[Any]) -> Lifecycle:
+        check_sqlite_file(application.store.engine)
+        set_up_logging(log_level)
+        lifecycle = application._lifecycle  # noqa: SLF001  # only this command may force an exit
+        lifecycle.forced_exit = forced_exit
+        forced_exit.has_unfinished_calls = lifecycle.has_unfinished_calls
+        return lifecycle
+
     async def run_in(lifespan: AsyncLifespan) -> None:
         async with application_in(name, lifespan) as application:
-            check_sqlite_file(application.store.engine)
-            set_up_logging(log_level)
+            lifecycle = prepare(application)
             with health_server(health_host, health_port, application.health_response) as serve:
-                await run_until_signal(application.lifespan(roles=roles, **selection), serve)
+                running = application.lifespan(roles=roles, **selection)
+                await lifecycle.run_until_signal(running, serve)
 
-    result = call_factory(name)
-    if needs_loop(result) and not once:  # Application.run would start a second loop
-        with ChildSignalReset():
-            run_main(run_in(result))
+    with forced_exit, command_scope():  # the exit follows the lifespan's clean-up
+        result = call_factory(name)
+        if needs_loop(result) and not once:  # Application.run would start a second loop
+            with ChildSignalReset():
+                run_main(run_in(result), may_hang=forced_exit.is_needed)
+            return SUCCESS
+        application = application_of(name, result)
+        prepare(application)
+        if once:
+            return RelayService(application=application.relay_application()).run_once()
+        application.run(roles=roles, health_port=health_port, health_host=health_host, **selection)
         return SUCCESS
-    application = application_of(name, result)
-    check_sqlite_file(application.store.engine)
-    set_up_logging(log_level)
-    if once:
-        return RelayService(application=application.relay_application()).run_once()
-    application.run(roles=roles, health_port=health_port, health_host=health_host, **selection)
-    return SUCCESS
 
 
 @_cli.command()

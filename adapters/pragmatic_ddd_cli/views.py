@@ -111,13 +111,14 @@ def _held_json(held: HeldAggregate) -> dict[str, object]:
         "age_seconds": None if held.age is None else round(held.age.total_seconds(), 3),
         "slow": held.is_slow,
         "expired": held.is_expired,
+        "suspect": held.is_suspect,
     }
 
 
 def _held_cells(held: HeldAggregate) -> list[object]:
     return [
         f"{held.aggregate_type} {held.aggregate_id}",
-        held.message_id,
+        held.message_id + (" (suspected of crashing its worker)" if held.is_suspect else ""),
         (held.process or "unknown") + (" (lease expired)" if held.is_expired else ""),
         held.since,
         None if held.age is None else _rounded(held.age),

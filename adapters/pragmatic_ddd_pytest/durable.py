@@ -119,6 +119,7 @@ class DurableDeliveries:
             metrics=wiring.messaging.metrics,
             on_failure=self._record,
             delay=_longest_delay,
+            keeps_tracebacks=True,
         )
         self._subscribers: Sequence[DurableSubscriber] = ()
         self._registrations: Sequence[Registration] = ()

@@ -1,17 +1,25 @@
 """Runs the event loop of a worker, which a handler must not be able to end."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from pragmatic_ddd.application.events.handler_errors import is_from_signal
+from pragmatic_ddd.application.threads import start_thread
 
 T = TypeVar("T")
 
+_CLOSE_SECONDS = 2.0
 
-def run_main(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Like ``asyncio.run``, but ``sys.exit()`` in another task fails only that task."""
-    with asyncio.Runner() as runner:
+
+def run_main(coroutine: Coroutine[Any, Any, T], may_hang: Callable[[], bool] = lambda: False) -> T:
+    """Like ``asyncio.run``, but ``sys.exit()`` in another task fails only that task.
+
+    Closing the loop waits for its cancelled tasks and its executor's threads. If ``may_hang``
+    returns true by then, that continues in the background after a short time.
+    """
+    runner = asyncio.Runner()
+    try:
         loop = runner.get_loop()
         task = loop.create_task(coroutine)
         while not task.done():
@@ -21,3 +29,8 @@ def run_main(coroutine: Coroutine[Any, Any, T]) -> T:
                 if task.done() or is_from_signal(error):
                     raise
         return task.result()
+    finally:
+        if may_hang():
+            start_thread("close-loop", runner.close).join(_CLOSE_SECONDS)
+        else:
+            runner.close()

@@ -1,10 +1,13 @@
 """Fork and exit hooks, and checks for gevent monkey-patching."""
 
 import atexit
+import contextlib
+import importlib
 import logging
 import os
 import sys
 import threading
+import traceback
 import weakref
 from collections.abc import Callable
 
@@ -12,6 +15,7 @@ from pragmatic_ddd.errors import ConfigurationError
 
 _logger = logging.getLogger(__name__)
 
+_POOL_MODULES = ("concurrent.futures.thread", "concurrent.futures.process")
 _LOCK_AT_IMPORT = threading.Lock
 _PATCHED_LATE = (
     "gevent monkey-patched threading after pragmatic_ddd was imported, so its locks and queues can "
@@ -54,6 +58,27 @@ def call_at_exit(method: Callable[[], object]) -> None:
     processes = sys.modules.get("multiprocessing.process")
     if util is not None and processes is not None and processes.parent_process() is not None:
         util.Finalize(None, call, exitpriority=0)
+
+
+def call_before_thread_pools_close(method: Callable[[], None]) -> None:
+    """Call a bound method when the main thread ends, unless the program has other threads.
+
+    Python closes the pools of ``concurrent.futures`` before it runs ``atexit`` handlers, and
+    asyncio needs one of them to look up host names. Only a private hook runs earlier. Without that
+    hook, this does nothing.
+    """
+    # These register the same kind of hook, and the latest one runs first.
+    for name in _POOL_MODULES:
+        with contextlib.suppress(ImportError, RuntimeError):  # unsupported, or already exiting
+            importlib.import_module(name)
+    callback = _weak_callback(method)
+
+    def call() -> None:
+        if not _has_program_threads():
+            callback()
+
+    with contextlib.suppress(AttributeError, RuntimeError):
+        threading._register_atexit(call)  # type: ignore[attr-defined]  # noqa: SLF001  # see above
 
 
 def reject_gevent(component: str) -> None:
@@ -101,6 +126,19 @@ def _weak_callback(method: Callable[[], None]) -> Callable[[], None]:
             alive()
 
     return call
+
+
+def _has_program_threads() -> bool:
+    """Return whether Python will wait for a thread that does not belong to a pool."""
+    frames = sys._current_frames()  # noqa: SLF001  # documented
+    for thread in threading.enumerate():
+        frame = frames.get(thread.ident or 0)
+        if thread.daemon or thread is threading.current_thread() or frame is None:
+            continue
+        modules = (caller.f_globals.get("__name__") for caller, _ in traceback.walk_stack(frame))
+        if not any(module in _POOL_MODULES for module in modules):
+            return True
+    return False
 
 
 def _is_patched() -> bool:

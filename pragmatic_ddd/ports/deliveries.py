@@ -74,7 +74,8 @@ class ClaimedDelivery:
         attempts: The failures that count toward the limit.
         failures: All failures.
         takeovers: How often a claim on it has expired. It also fences the previous owners.
-        has_crashed: Whether a claim expired after ``mark_started``.
+        crashes: How often a claim expired after ``mark_started``. A shutdown, an outage and a
+            replay reset it.
     """
 
     id: int
@@ -84,12 +85,12 @@ class ClaimedDelivery:
     attempts: int = 0
     failures: int = 0
     takeovers: int = 0
-    has_crashed: bool = False
+    crashes: int = 0
 
     @property
     def is_suspect(self) -> bool:
-        """Whether it was taken over more than once, and may be what crashes its processes."""
-        return self.takeovers > 1
+        """Whether it was running during a crash, and may be what crashes its processes."""
+        return self.crashes > 0
 
 
 @attrs.frozen
@@ -131,6 +132,7 @@ class DeliveryResult:
         open_marks: The attempt's marks of its queue's next deliveries. If a statement has committed
             them early, the release restores those deliveries as dead letters.
         is_committed_early: Whether that is already known, and reported.
+        is_cancelled: Whether its task was cancelled, which does not stop the task's threads.
     """
 
     status: DeliveryStatus
@@ -143,6 +145,7 @@ class DeliveryResult:
     saga_key: str | None = None
     open_marks: Sequence[OpenMark] = ()
     is_committed_early: bool = False
+    is_cancelled: bool = False
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -347,10 +350,24 @@ class IDeliveryStore(Protocol):
         """Record progress, end the claims and wake dependents. Return the queues to pass again."""
 
     def abandon(self, queues: Sequence[ClaimedQueue]) -> None:
-        """Record that these leases will expire because of a shutdown, and not of a crash.
+        """Record that a shutdown is the cause, and not a crash, if these leases expire.
 
-        By default, it does nothing.
+        The claims stay valid, so they can still be renewed and released. By default, it does
+        nothing.
         """
+
+    def complete_late(
+        self,
+        deliveries: Sequence[ClaimedDelivery],  # noqa: ARG002  # for implementations
+    ) -> Collection[ClaimedDelivery]:
+        """Mark deliveries as DONE although their claim was lost, unless an operator skips them.
+
+        Another process may be running them, so they must have no successors to keep in order.
+
+        Returns:
+            Those that are DONE afterwards. By default, none is marked.
+        """
+        return ()
 
     @abstractmethod
     def mark_started(self, delivery: ClaimedDelivery) -> bool:

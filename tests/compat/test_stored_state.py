@@ -32,7 +32,6 @@ from pragmatic_ddd_sqlalchemy.deliveries import (
     claim_tokens,
     deduplication,
     fairness,
-    queues,
     superseding,
 )
 from pragmatic_ddd_sqlalchemy.dialects.watermark_sql import WatermarkSql
@@ -78,7 +77,7 @@ def stored(engine, table, columns):
         (EARLY_EVENT, "pragmatic-ddd.early-event"),
         (deduplication.ORIGINAL_ID_HEADER, "original-event-id"),
         (str(deduplication._DERIVED_ID_NAMESPACE), "5d0c1f0e-7a43-4b6e-9c55-2f1de8a6b7c4"),
-        (queues.SHUTDOWN_TOKEN, "shutdown"),
+        (claim_tokens.SHUTDOWN_TOKEN, "shutdown"),
         (fairness.LINE_START, dt.datetime(1990, 1, 1, tzinfo=dt.UTC)),
         (fairness.LINE_END, dt.datetime(2000, 1, 1, tzinfo=dt.UTC)),
     ],

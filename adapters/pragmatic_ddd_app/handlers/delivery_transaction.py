@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.events.handler_errors import release_frames
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, OpenMark
@@ -62,6 +63,7 @@ class DeliveryTransaction:
                     if self.is_saga:  # many aggregates contend for one instance by design
                         raise RetryLater(_CONTENTION_DELAY) from error
                     raise
+                release_frames(error)
                 back_off(number)
             else:
                 return

@@ -121,6 +121,8 @@ class DurableHandlers:
             latest_only=subscription.options.latest_only,
             cron_ticks=subscription.cron_ticks,
             conflicts=(ConcurrencyError, StaleDataError),  # from the commit, or an earlier flush
+            uses_loop=stages.uses_loop,
+            has_inbox=stages.inbox is not None,
         )
 
     def _begin(self, subscription: Subscription, begin: Callable[[], Work]) -> Work:

@@ -124,6 +124,13 @@ class DurableRuntime:
             metrics=messaging.metrics,
         )
 
+    @property
+    def has_unfinished_calls(self) -> bool:
+        """Whether a handler is running, even if it was cancelled or abandoned."""
+        scheduler = self.scheduler
+        is_late = bool(scheduler.running()) or scheduler.late_calls.exist
+        return is_late or scheduler.abandoned_handlers > 0
+
     def register(self) -> None:
         """Make all processes of the group store events for these subscribers."""
         for model in self._read_models:
@@ -138,7 +145,7 @@ class DurableRuntime:
         if problem := self._handlers.slots.problem():
             _logger.warning("%s", problem)
         self.monitor.start()
-        self.scheduler.start()
+        self.scheduler.start(self._handlers.context.loop)
         if self.loading is not None:
             self.loading.start()
 

@@ -3,7 +3,6 @@
 import asyncio
 import datetime as dt
 import functools
-import signal
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -16,12 +15,13 @@ from pragmatic_ddd.application.health import ComponentHealth, HealthReport
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.application.outbox.relay.service import RelayApplication
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
-from pragmatic_ddd.application.signals import STOP_SIGNALS
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import ILifecycle
 from pragmatic_ddd_app.registry.selection import ALL_SUBSCRIBERS, Selection
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_app.runtime.forced_exit import ForcedExit
 from pragmatic_ddd_app.runtime.process import Runtime
+from pragmatic_ddd_app.runtime.stop_signals import StopSignals
 from pragmatic_ddd_app.runtime.waiting import IEventWaiter, PollingEventWaiter
 from pragmatic_ddd_app.wiring.arguments import checked_roles
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -45,6 +45,7 @@ class Lifecycle:
         application: Every shutdown goes through it, because a subclass may extend that method.
         runtime: That of the latest start.
         waiter: Serves ``wait_until_handled``, also without a start.
+        forced_exit: Set by the ``run`` command, which alone may end the process.
     """
 
     application: ILifecycle
@@ -52,6 +53,7 @@ class Lifecycle:
     subscriptions: Subscriptions
     runtime: Runtime | None = attrs.field(default=None, init=False)
     waiter: IEventWaiter = attrs.field(init=False)
+    forced_exit: ForcedExit | None = attrs.field(default=None, init=False)
     _open_blocks: int = attrs.field(default=0, init=False)
     # The arguments of the latest start.
     _roles: frozenset[str] = attrs.field(default=frozenset(), init=False)
@@ -72,6 +74,11 @@ class Lifecycle:
     def has_open_blocks(self) -> bool:
         """Whether it has been started and not shut down, even if it waits for ``resume``."""
         return self._open_blocks > 0
+
+    def has_unfinished_calls(self) -> bool:
+        """Return whether a durable handler of the latest start is still running."""
+        durable = None if self.runtime is None else self.runtime.durable
+        return durable is not None and durable.has_unfinished_calls
 
     def start(self, roles: object, selection: Selection) -> None:
         with self._lock:
@@ -155,6 +162,20 @@ class Lifecycle:
             self.subscriptions.loop = None
             await self.dispose_engine()
 
+    async def run_until_signal(
+        self, lifespan: AbstractAsyncContextManager[None], on_start: Callable[[], None]
+    ) -> None:
+        """Stay in a lifespan until SIGINT or SIGTERM. A second signal ends the process at once."""
+        on_stuck = None if self.forced_exit is None else self.forced_exit.exit_without_clean_up
+        with StopSignals(self.application.shutdown, on_stuck) as signals:
+            async with lifespan:
+                on_start()
+                await signals.received.wait()
+
+    def may_hang_at_exit(self) -> bool:
+        """Return whether a forced exit should not wait for the event loop to close."""
+        return self.forced_exit is not None and self.has_unfinished_calls()
+
     async def off_loop(self, function: Callable[[], None]) -> None:
         """Call a function in a thread, because it may wait for subscribers on this loop."""
         await uninterrupted(asyncio.to_thread(function))
@@ -221,25 +242,3 @@ class Lifecycle:
 
     def _renew_lock(self) -> None:
         self._lock = threading.RLock()
-
-
-async def run_until_signal(
-    lifespan: AbstractAsyncContextManager[None], on_start: Callable[[], None]
-) -> None:
-    """Stay in a lifespan until SIGINT or SIGTERM. A second signal ends the process at once."""
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
-
-    def on_signal() -> None:
-        stop.set()
-        for number in STOP_SIGNALS:
-            loop.remove_signal_handler(number)
-            signal.signal(number, signal.SIG_DFL)
-
-    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
-    for number in STOP_SIGNALS:
-        loop.add_signal_handler(number, on_signal)
-    async with lifespan:
-        on_start()
-        await stop.wait()
-    for number, handler in handlers.items():
-        signal.signal(number, handler)

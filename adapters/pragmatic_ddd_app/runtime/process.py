@@ -199,6 +199,7 @@ class Runtime:
                 excluded=self._excluded,
                 is_receiving=lambda: not has_consumer or self._is_receiving(),
             )
+            self.durable.scheduler.late_calls.on_end = self._transactions.close
         firing = setup.firing(roles, self.durable.store if self.durable else None, self._excluded)
 
         def on_fired(kind: TimerKind) -> None:

@@ -163,6 +163,15 @@ class Checkout:
         self.interrupted, self.is_invalidated = None, False  # a failed pre-ping has reconnected
         self.session = _session_of(connection)
 
+    def unpin(self) -> None:
+        """Forget a lost connection, and track the next one that the block checks out."""
+        with self.lock:
+            self.connection = None
+            self.interrupted = None
+            self.session = None
+            self.is_invalidated = False
+            self.is_pinned = False
+
     def interrupt(self) -> bool:
         """Make the block stop waiting for the server, from any thread; return whether it could."""
         if self.is_pinned and self.connection is None:  # already back in the pool

@@ -14,8 +14,8 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.deliveries.claim_revocation import ClaimRevocation
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import lease_extension, original_token
-from pragmatic_ddd_sqlalchemy.deliveries.queues import SHUTDOWN_TOKEN, QueueRows
+from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import is_shutting_down, lease_extension
+from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING, UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
@@ -246,7 +246,7 @@ class DeliveryChanges:
             if len(locked := self._lock.fetch(connection, found)) == len(found):
                 fenced = [{"id": row["id"], "takeovers": row["takeovers"] + 1} for row in locked]
                 self._sql.update("takeovers").execute(connection, fenced)
-                if original_token(queue["claim_token"]) == SHUTDOWN_TOKEN:
+                if is_shutting_down(queue["claim_token"]):
                     self._set(connection, locked, is_started=0)
                 queue["claimed"] = 0
                 queue["claim_token"] = None

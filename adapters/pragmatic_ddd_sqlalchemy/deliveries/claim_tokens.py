@@ -6,6 +6,9 @@ To skip a running delivery, an operator *revokes* the claim: the token gets the 
 where ``index`` is that delivery's position in the claim. The holder sees this when it renews the
 lease, ends the call, and lets the lease expire. The stored lease of a revoked claim is longer by
 ``OPERATOR_PRIORITY``, so that the operator gets the queue before any worker, even one of 0.3.0.
+
+A holder that is shutting down gives its token the prefix ``shutdown-``. It keeps the claim, but if
+the process then exits or is killed, the expired lease does not count as a crash.
 """
 
 import datetime as dt
@@ -19,9 +22,12 @@ from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
 from pragmatic_ddd_sqlalchemy.tables import MAX_TOKEN_LENGTH
 
 OPERATOR_PRIORITY = dt.timedelta(seconds=10)
+# Replaces the token of a holder that has stopped a handler for an operator, or, in releases before
+# 0.6.0, has shut down. It is in the queue's row, because the handler may have locked the delivery.
+# A stored format: see ADR 0040.
+SHUTDOWN_TOKEN = "shutdown"  # noqa: S105  # not a secret
 
 _MAX_LENGTH = MAX_TOKEN_LENGTH - len(f"{MAX_BATCH_SIZE - 1}!")
-_KEPT_HOST_PREFIX = 14
 _NOT_IN_HOST_NAME = re.compile(r"[^A-Za-z0-9._-]")
 # A stored format: see ADR 0040.
 _TOKEN = re.compile(r"[\w-]+/(?P<time>[0-9a-f]{8})/(?P<process>.+)")
@@ -38,10 +44,24 @@ def new_claim_token(now: dt.datetime) -> str:
     """Return a token that no other claim has. Nothing is cached, because the process may fork."""
     prefix = f"{secrets.token_urlsafe(6)}/{int(now.timestamp()):08x}/"
     process = f"{_NOT_IN_HOST_NAME.sub('_', socket.gethostname())}:{os.getpid()}"
-    excess = len(prefix) + len(process) - _MAX_LENGTH
-    if excess > 0:  # the pods of a deployment differ only at the end of their names
-        process = f"{process[:_KEPT_HOST_PREFIX]}*{process[_KEPT_HOST_PREFIX + excess + 1 :]}"
-    return prefix + process
+    return _shortened(prefix, process)
+
+
+def stopping_token(token: str) -> str:
+    """Return what a holder's token becomes when it begins to shut down."""
+    prefix, separator, process = token.rpartition("/")
+    return _shortened(f"{SHUTDOWN_TOKEN}-{prefix}{separator}", process)
+
+
+def is_shutting_down(token: str | None) -> bool:
+    """Return whether the holder of a stored token has recorded its shutdown."""
+    return original_token(token).partition("-")[0] == SHUTDOWN_TOKEN
+
+
+def is_held_with(stored: str | None, token: str) -> bool:
+    """Return whether a queue's stored token is that of a claim, in any of its forms."""
+    original = original_token(stored)
+    return original == token or original == stopping_token(token)  # rarely needs both
 
 
 def holder_of(token: str) -> Holder | None:
@@ -71,3 +91,11 @@ def revoked_index(token: str | None) -> int | None:
 def lease_extension(token: str | None) -> dt.timedelta:
     """Return how long after the end of its lease a queue with this token is due."""
     return dt.timedelta() if revoked_index(token) is None else OPERATOR_PRIORITY
+
+
+def _shortened(prefix: str, process: str) -> str:
+    excess = len(prefix) + len(process) - _MAX_LENGTH
+    if excess > 0:  # the pods of a deployment differ only at the end of their names
+        kept = (len(process) - excess) // 3
+        process = f"{process[:kept]}*{process[kept + excess + 1 :]}"
+    return prefix + process

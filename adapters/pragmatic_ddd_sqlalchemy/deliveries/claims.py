@@ -4,8 +4,8 @@ A claim reads only due queues and their first deliveries, so its cost does not d
 or on the deliveries behind dead letters.
 
 An expired lease does not show which delivery was running, so it uses no attempt. Recovery counts a
-takeover for each claimed delivery, which fences the previous owner. It keeps a recorded start, as
-the evidence of a crash, unless an outage or a shutdown explains the expiry.
+takeover for each claimed delivery, which fences the previous owner. It keeps the recorded starts,
+as the evidence of crashes, unless an outage or a shutdown explains the expiry.
 """
 
 import datetime as dt
@@ -26,7 +26,10 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryStatus,
 )
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import new_claim_token
+from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
+    is_shutting_down,
+    new_claim_token,
+)
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
     LINE_END,
     LINE_START,
@@ -34,7 +37,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
     FairLines,
     place_before_line,
 )
-from pragmatic_ddd_sqlalchemy.deliveries.queues import SHUTDOWN_TOKEN, QueueRows
+from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
@@ -415,7 +418,7 @@ class Claimer:
         excused = {
             queue["queue_key"]
             for queue in queues
-            if had_outage or queue["claim_token"] == SHUTDOWN_TOKEN
+            if had_outage or is_shutting_down(queue["claim_token"])
         }
         changes = [
             {

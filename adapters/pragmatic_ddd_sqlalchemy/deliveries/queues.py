@@ -28,10 +28,12 @@ from pragmatic_ddd.ports.deliveries import (
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH
 from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
     OPERATOR_PRIORITY,
+    SHUTDOWN_TOKEN,
+    is_held_with,
     lease_extension,
-    original_token,
     revoked_index,
     revoked_token,
+    stopping_token,
 )
 from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits, report_lost_claim
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import has_place
@@ -58,11 +60,6 @@ from pragmatic_ddd_sqlalchemy.rows import as_json, truncated, utc
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 MAX_TRACEBACK_LENGTH = 20_000
-# Replaces the claim token of a process that has shut down during a handler, or has stopped it for
-# an operator. It is in the queue's row, because the handler's transaction may have locked the
-# delivery.
-# A stored format: see ADR 0040.
-SHUTDOWN_TOKEN = "shutdown"  # noqa: S105  # not a secret
 _MAX_GAP_DISTANCE = 10_000
 
 _FIRST = """
@@ -108,6 +105,7 @@ class _DeliveryOfMessage(TypedDict):
 
 
 class _DeliveryState(DeliveryId):
+    queue_key: str
     message_id: str
     status: str
 
@@ -146,6 +144,8 @@ class QueueRows:
         self._lock_deliveries = deliveries.select(DeliveryAttempts, by="id", skip_locked=True)
         self._find_deliveries = deliveries.select(DeliveryId, by="id")
         self._states = deliveries.select(_DeliveryState, by="id")
+        self._lock_states = deliveries.select(_DeliveryState, by="id", skip_locked=True)
+        self._set_starts = deliveries.update("is_started")
         self._fail = deliveries.update(
             "status status_at attempts failures is_started due_at last_error traceback saga_key"
         )
@@ -154,8 +154,12 @@ class QueueRows:
         self._complete_one = TableSql.portable(
             tables.deliveries, f"UPDATE {{table}} {_DONE} {by_id}"
         )
+        self._complete_late = TableSql.portable(
+            tables.deliveries,
+            f"UPDATE {{table}} {_DONE}, takeovers = takeovers + 1 WHERE {_IS_THIS_DELIVERY}",
+        )
         self._start = TableSql.portable(
-            tables.deliveries, f"UPDATE {{table}} SET is_started = 1 {by_id}"
+            tables.deliveries, f"UPDATE {{table}} SET is_started = :starts {by_id}"
         )
 
     def lock(
@@ -246,9 +250,30 @@ class QueueRows:
                 "the handler's session uses another durable_delivery table"
             )
 
+    def complete_late(
+        self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
+    ) -> dict[ClaimedDelivery, bool]:
+        """Return whether each delivery is DONE afterwards, unless another transaction locks it."""
+        queues, busy = self.lock(connection, {delivery.queue_key for delivery in deliveries})
+        free = [delivery for delivery in deliveries if delivery.queue_key not in busy]
+        outcomes = {}
+        for delivery, row in self._lock_own_rows(connection, free).items():
+            queue = queues.get(delivery.queue_key)
+            is_being_skipped = queue is not None and revoked_index(queue["claim_token"]) is not None
+            is_done = row["status"] == DeliveryStatus.DONE
+            is_open = not is_done and row["status"] != DeliveryStatus.SKIPPED
+            if is_open and not is_being_skipped:
+                # The new number of takeovers shows the current owner that the mark is not its own.
+                parameters = _identity_of(delivery)
+                self._complete_late.on(connection).execute(connection, parameters)
+                is_done = True
+            outcomes[delivery] = is_done
+        self.reschedule(connection, [row for row in queues.values() if not row["claim_token"]])
+        return outcomes
+
     def mark_started(self, connection: sa.Connection, delivery: ClaimedDelivery) -> bool:
         """See ``IDeliveryStore.mark_started``."""
-        parameters = _identity_of(delivery)
+        parameters = _identity_of(delivery) | {"starts": delivery.crashes + 1}
         return self._start.on(connection).execute(connection, parameters).rowcount == 1
 
     def renew(
@@ -281,12 +306,25 @@ class QueueRows:
     ) -> list[ClaimedQueue]:
         """See ``IDeliveryStore.abandon``. Return the claims whose queues are locked."""
         locked, busy = self.lock(connection, {claim.key for claim in claims})
-        rows = [
-            {"queue_key": claim.key, "claim_token": SHUTDOWN_TOKEN}
+        own = [
+            claim
             for claim in claims
-            if _holds(claim, locked)
+            if _holds(claim, locked) and revoked_index(locked[claim.key]["claim_token"]) is None
         ]
-        self._set_token.execute(connection, rows)
+        tokens = [
+            {"queue_key": claim.key, "claim_token": stopping_token(claim.claim_token)}
+            for claim in own
+        ]
+        self._set_token.execute(connection, tokens)
+        # Releases before 0.6.0 do not know that token, and would take a recorded start for a crash.
+        recorded = [
+            delivery for claim in own for delivery in claim.deliveries if delivery.takeovers
+        ]
+        starts = [
+            {"id": row["id"], "is_started": 0}
+            for row in self._lock_own_rows(connection, recorded).values()
+        ]
+        self._set_starts.execute(connection, starts)
         return [claim for claim in claims if claim.key in busy]
 
     def release(
@@ -327,7 +365,22 @@ class QueueRows:
     ) -> None:
         """Dead-letter the first delivery of a locked queue, without an attempt."""
         result = DeliveryResult(status=DeliveryStatus.FAILED, error=error)
-        self._fail.execute(connection, [_failure(connection, now, row, result)])
+        self._fail.execute(connection, [_failure(connection, now, row, result, crashes=0)])
+
+    def _lock_own_rows(
+        self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
+    ) -> dict[ClaimedDelivery, _DeliveryState]:
+        """Lock the rows of these deliveries, except those that are locked or have been replaced."""
+        ids = [DeliveryId(id=delivery.id) for delivery in deliveries]
+        rows = {
+            (row["id"], row["queue_key"], row["message_id"]): row
+            for row in self._lock_states.fetch(connection, ids)
+        }
+        return {
+            delivery: row
+            for delivery in deliveries
+            if (row := rows.get((delivery.id, delivery.queue_key, delivery.message.message_id)))
+        }
 
     def _notice_skips(self, connection: sa.Connection, lost: Sequence[ClaimedQueue]) -> None:
         """Revoke the claims whose running delivery was skipped after their lease had expired."""
@@ -441,12 +494,12 @@ class QueueRows:
                 mark = marks[delivery.id]
                 result = self._early_commits.restore(connection, claim, queues[claim.key], mark)
                 if result is not None:
-                    failures.append(_failure(connection, now, row, result))
+                    failures.append(_failure(connection, now, row, result, delivery.crashes))
             elif claim.result is None:
                 parameters = _identity_of(delivery)
                 self._complete_one.on(connection).execute(connection, parameters)
             elif delivery is claim.deliveries[claim.finished]:
-                failures.append(_failure(connection, now, row, claim.result))
+                failures.append(_failure(connection, now, row, claim.result, delivery.crashes))
         self._fail.execute(connection, failures)
         return busy
 
@@ -523,7 +576,7 @@ def _identity_of(delivery: ClaimedDelivery) -> dict[str, object]:
 
 def _holds(claim: ClaimedQueue, locked: Mapping[str, QueueRow]) -> bool:
     queue = locked.get(claim.key)
-    return queue is not None and original_token(queue["claim_token"]) == claim.claim_token
+    return queue is not None and is_held_with(queue["claim_token"], claim.claim_token)
 
 
 def _is_waiting_in_line(queue: QueueRow) -> bool:
@@ -543,7 +596,11 @@ def _keyed(keys: Iterable[str]) -> list[QueueKey]:
 
 
 def _failure(
-    connection: sa.Connection, now: dt.datetime, row: DeliveryAttempts, result: DeliveryResult
+    connection: sa.Connection,
+    now: dt.datetime,
+    row: DeliveryAttempts,
+    result: DeliveryResult,
+    crashes: int,
 ) -> Values:
     is_dead = result.status is DeliveryStatus.FAILED
     return {
@@ -552,7 +609,7 @@ def _failure(
         "status_at": time_text(connection, now if is_dead else utc(row["status_at"])),
         "attempts": row["attempts"] + result.counted,
         "failures": row["failures"] + 1,
-        "is_started": 0,
+        "is_started": crashes,  # as before this attempt, which has ended without one
         "due_at": time_text(connection, now + result.retry_in),
         "last_error": truncated(result.error, MAX_ERROR_LENGTH),
         "traceback": truncated(result.traceback[-MAX_TRACEBACK_LENGTH:], MAX_TRACEBACK_LENGTH),

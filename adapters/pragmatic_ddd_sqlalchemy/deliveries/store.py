@@ -228,6 +228,18 @@ class SqlAlchemyDeliveryStore:
         run = self._transactions.single if len(deliveries) == 1 else self._transactions.write
         run(lambda connection: self.complete_in(connection, deliveries))
 
+    def complete_late(self, deliveries: Sequence[ClaimedDelivery]) -> Collection[ClaimedDelivery]:
+        outcomes: dict[ClaimedDelivery, bool] = {}
+        for attempt in range(1, _MAX_LOCK_ATTEMPTS + 1):
+            outcomes |= self._transactions.write(
+                functools.partial(self._queues.complete_late, deliveries=deliveries)
+            )
+            deliveries = [delivery for delivery in deliveries if delivery not in outcomes]
+            if not deliveries:
+                break
+            back_off(attempt)
+        return [delivery for delivery, is_done in outcomes.items() if is_done]
+
     def complete_in(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
         """Like ``complete``, but in a handler's transaction."""
         self._queues.complete(connection, deliveries)

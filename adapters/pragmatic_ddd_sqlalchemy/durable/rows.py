@@ -191,7 +191,7 @@ def claimed_delivery(row: ClaimRow) -> ClaimedDelivery:
         attempts=row["attempts"],
         failures=row["failures"],
         takeovers=row["takeovers"],
-        has_crashed=bool(row["is_started"]),
+        crashes=row["is_started"],
     )
 
 

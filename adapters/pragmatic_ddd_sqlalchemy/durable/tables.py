@@ -187,6 +187,7 @@ def _delivery_items() -> list[sa.schema.SchemaItem]:
         *_required(exact_text(QUEUE_KEY_LENGTH), "queue_key"),
         sa.Column("seq", sa.BigInteger()),  # NULL once it is DONE or SKIPPED
         *_required(exact_text(16), "status"),
+        # is_started counts the recorded starts that have not ended with a result.
         *_required(sa.Integer(), "attempts", "failures", "takeovers", "is_started"),
         sa.Column("last_error", exact_text(MAX_ERROR_LENGTH)),
         sa.Column("traceback", long_text()),

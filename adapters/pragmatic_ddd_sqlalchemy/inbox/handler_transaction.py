@@ -11,24 +11,28 @@ A commit by the handler is rejected, because it would mark the event before the 
 a write to another engine of the session (``binds=``), because the second COMMIT could fail after
 the first has succeeded. Reading from another engine is allowed. ``commit_savepoints`` lets a
 handler call code that commits.
+
+A lazy mark may follow the handler's side effects. If it finds that the server has closed the pooled
+connection, it is repeated on a new one, because a new attempt would repeat those effects.
 """
 
 import contextlib
 import functools
+import logging
 import re
 from collections.abc import Callable
 from typing import Generic, Self, TypeVar
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import SQLAlchemyError, UnboundExecutionError
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.arguments import is_callable, safe_repr
 from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.domain.callables import synchronous_result
-from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports.inbox import Handling
 from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
 from pragmatic_ddd_sqlalchemy.connections.isolation import prefer_read_committed
@@ -65,6 +69,8 @@ from pragmatic_ddd_sqlalchemy.inbox.schema_maps import accepting_schema_map
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
+
+_logger = logging.getLogger(__name__)
 
 WorkT = TypeVar("WorkT", bound=Session | SqlAlchemyUnitOfWork)
 ReasonT = TypeVar("ReasonT")
@@ -196,7 +202,7 @@ class HandlerTransactions(Generic[WorkT]):
                     if (slot := session.info.pop(CONNECTION_SLOT, None)) is not None:
                         watch.start(Step.HANDLER)  # waiting for other handlers has no time limit
                         slots.enter_context(slot)
-                    skip_reason = self._mark(bind, mark, guard)
+                    skip_reason = self._mark_on_live_connection(bind, mark, guard)
                 if is_unprepared(bind.dialect):
                     slots.enter_context(reporting_long_lock(key, self._lock_reminder))
                 return skip_reason
@@ -241,6 +247,24 @@ class HandlerTransactions(Generic[WorkT]):
                 f"the session's connection is already in a transaction: {_CANNOT_JOIN}"
             )
         return bind
+
+    def _mark_on_live_connection(
+        self,
+        bind: sa.Engine | sa.Connection,
+        mark: Callable[[sa.Connection], ReasonT | None],
+        guard: "_Guard",
+    ) -> ReasonT | None:
+        try:
+            return self._mark(bind, mark, guard)
+        except OutboxStoreError as error:
+            cause = error.__cause__
+            is_closed = isinstance(cause, DBAPIError) and cause.connection_invalidated
+            may_reconnect = self.is_lazy and isinstance(bind, sa.Engine)
+            if not (is_closed and may_reconnect and guard.drop_connection()):
+                raise
+            _logger.info("reconnecting, because a pooled connection was closed: %s", error)
+        # After a disconnect, SQLAlchemy replaces all connections of the pool.
+        return self._mark(bind, mark, guard)
 
     def _mark(
         self,
@@ -339,6 +363,7 @@ class _Guard:
     is_open: bool = False
     _until_exit: contextlib.ExitStack = attrs.Factory(contextlib.ExitStack)
     _connection: sa.Connection | None = None
+    _unmarked: sa.Connection | None = None
     _is_abort_check_deferred: bool = False
     _has_executed_since: bool = False
     _has_committed_unconnected: bool = False
@@ -366,12 +391,27 @@ class _Guard:
         """Guard the connection on which the event is marked."""
         add_listener(connection, "commit", self.check)
         self._connection = connection
+        self._unmarked = None
         self._begun = self.session.get_transaction(), connection.get_transaction()
         if self.call is not None:
             held = HeldConnection(connection, self.watch, self.call)
             if held.sqlite is not None:
                 self._track_statements(connection, held.sqlite)
             self._until_exit.enter_context(self.call.on_abandon(held.take_away))
+
+    def drop_connection(self) -> bool:
+        """Make the session connect again if the mark has lost its connection; return if it will."""
+        connection = self._unmarked
+        self._unmarked = None
+        # The public way is a rollback, which would also discard the handler's pending objects.
+        in_session = getattr(self.session.get_transaction(), "_connections", {})
+        if connection is None or connection not in in_session:
+            return False
+        del in_session[connection]
+        del in_session[connection.engine]
+        connection.close()
+        self.watch.forget_connection()
+        return True
 
     def _track_statements(self, connection: sa.Connection, statements: SqliteStatements) -> None:
         listeners: dict[str, Callable[..., None]] = {
@@ -407,6 +447,7 @@ class _Guard:
     def after_begin(self, begun: sa.Connection) -> None:
         """Note that the session has begun a transaction on a connection."""
         if self._connection is None:
+            self._unmarked = begun
             self.watch.start(Step.AFTER_BEGIN)
             self._avoid_stale_reads(begun)
         elif begun.engine is not self._connection.engine and begun not in self._others:

@@ -113,6 +113,12 @@ class TransactionWatch:
             self._checkout.pin(connection)
         self.start(Step.MARK)
 
+    def forget_connection(self) -> None:
+        """Terminate the session of a lost connection, and watch the one that replaces it."""
+        self.terminate_session()
+        if self._checkout is not None:
+            self._checkout.unpin()
+
     def start(self, step: Step) -> None:
         """Start the timeout of the next step."""
         self.step, self._running = step, (step, time.monotonic())

@@ -5,7 +5,11 @@ import datetime as dt
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import holder_of, lease_extension
+from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
+    holder_of,
+    is_shutting_down,
+    lease_extension,
+)
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     QueuePosition,
@@ -21,6 +25,7 @@ class _ClaimedEvent(QueuePosition):
     aggregate_id: str
     message_id: str
     event_type: str
+    is_started: int
 
 
 @attrs.frozen(kw_only=True)
@@ -38,6 +43,8 @@ class HeldAggregate:
         age: The time since then.
         is_slow: Whether that exceeds the threshold for a slow handler.
         is_expired: Whether the holder has failed to renew its lease.
+        is_suspect: Whether the event was running in a process that has crashed, after an earlier
+            interruption. It may be the cause.
     """
 
     aggregate_type: str
@@ -49,6 +56,7 @@ class HeldAggregate:
     age: dt.timedelta | None
     is_slow: bool
     is_expired: bool
+    is_suspect: bool = False
 
 
 def held_aggregates(
@@ -75,6 +83,9 @@ def held_aggregates(
         token = queues[key]["claim_token"] or ""
         holder = holder_of(token)
         age = max(now - holder.since, dt.timedelta()) if holder else None
+        is_expired = utc(queues[key]["due_at"] or now) - lease_extension(token) <= now
+        # Until the lease expires, the last recorded start is that of a call that may be running.
+        crashes = row["is_started"] if is_expired else row["is_started"] - 1
         held.append(
             HeldAggregate(
                 aggregate_type=row["aggregate_type"],
@@ -85,7 +96,8 @@ def held_aggregates(
                 since=holder.since if holder else None,
                 age=age,
                 is_slow=age is not None and age > slow_after,
-                is_expired=utc(queues[key]["due_at"] or now) - lease_extension(token) <= now,
+                is_expired=is_expired,
+                is_suspect=crashes > 0 and not is_shutting_down(token),
             )
         )
     return sorted(held, key=lambda aggregate: (aggregate.since or now, aggregate.message_id))

@@ -38,6 +38,10 @@ class HandlerCall:
     """Connects the stages around a handler with the thread that may end the call. Thread-safe.
 
     Attributes:
+        timeout: The longest time that it may take.
+        subscriber: The subscriber's name.
+        uses_loop: Whether it runs on the event loop, at least in part.
+        tasks: The tasks in which it is running, other than those that the handler creates.
         stack: Finds out where the handler is.
         settled: Gets a result once the call has ended or is abandoned.
         interruption: Why the call was interrupted, if it was.
@@ -49,7 +53,18 @@ class HandlerCall:
         max_wait_before_handler: A longer pause, in seconds, forfeits its turn in a rate limit.
     """
 
-    def __init__(self, timeout: dt.timedelta | None, *, may_repeat: bool) -> None:
+    def __init__(
+        self,
+        timeout: dt.timedelta | None,
+        *,
+        may_repeat: bool,
+        subscriber: str = "",
+        uses_loop: bool = False,
+    ) -> None:
+        self.timeout = timeout
+        self.subscriber = subscriber
+        self.uses_loop = uses_loop
+        self.tasks: set[object] = set()
         self.stack = CallStack()
         self.settled: Future[None] = Future()
         self.interruption: Exception | None = None
@@ -62,8 +77,10 @@ class HandlerCall:
         self.executor_probe: threading.Event | None = None
         self.max_wait_before_handler = math.inf
         self._seconds = math.inf if timeout is None else timeout.total_seconds()
-        self._deadline = time.monotonic() + self._seconds
+        self._running_since = time.monotonic()
+        self._deadline = self._running_since + self._seconds
         self._paused_at: float | None = None
+        self._pauses = 0
         self._may_repeat = may_repeat
         self._needs_new_turn = False
         self._cancellations: list[Callback] = []
@@ -81,21 +98,38 @@ class HandlerCall:
             return 0.0
         return 1 - self.remaining_seconds() / self._seconds
 
+    def stop_clock(self, since: float | None = None) -> None:
+        """Keep the timeout from advancing until ``start_clock``. Such pauses may overlap.
+
+        Args:
+            since: The monotonic time at which the pause began, if that was noticed late.
+        """
+        with self._lock:
+            self._pauses += 1
+            if self._pauses == 1:
+                self._paused_at = max(since or time.monotonic(), self._running_since)
+
+    def start_clock(self) -> None:
+        """End a pause."""
+        with self._lock:
+            self._pauses -= 1
+            if not self._pauses and self._paused_at is not None:
+                self._running_since = time.monotonic()
+                self._deadline += self._running_since - self._paused_at
+                self._paused_at = None
+
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         """Stop the clock during a wait that is not the handler's fault."""
         with self._lock:
             self.check()
-            paused_at = time.monotonic()
-            self._paused_at = paused_at
+            self.stop_clock()
+        paused_at = time.monotonic()
         try:
             yield
         finally:
-            with self._lock:
-                seconds = time.monotonic() - paused_at
-                self._deadline += seconds
-                self._needs_new_turn |= seconds > self.max_wait_before_handler
-                self._paused_at = None
+            self.start_clock()
+            self._needs_new_turn |= time.monotonic() - paused_at > self.max_wait_before_handler
 
     def check(self) -> None:
         """Raise if the call is interrupted, or has timed out unnoticed on a blocked event loop."""

@@ -3,10 +3,11 @@
 import re
 import threading
 import time
-from collections.abc import Iterator
 from typing import NamedTuple
 
 import attrs
+
+from pragmatic_ddd.application.events.handler_errors import linked_errors
 
 _REPEAT_SECONDS = 600.0  # after this time, the same traceback is logged again
 _MAX_TRACEBACKS = 1000
@@ -30,7 +31,9 @@ class LoggedTracebacks:
         self, subscriber: str, error: Exception, traceback: str, event_id: str
     ) -> str | None:
         """Return the event that this traceback was logged for, or note that it is logged now."""
-        key = hash((subscriber, *_types_in(error), *_FRAME.findall(traceback)))
+        # One line can fail in several ways.
+        error_types = map(type, linked_errors(error))
+        key = hash((subscriber, *error_types, *_FRAME.findall(traceback)))
         now = time.monotonic()
         with self._lock:
             entry = self._entries.get(key)
@@ -40,18 +43,3 @@ class LoggedTracebacks:
                 self._entries.clear()
             self._entries[key] = _Entry(event_id, now)
             return None
-
-
-def _types_in(error: BaseException) -> Iterator[type[BaseException]]:
-    """Yield the types of all chained and grouped exceptions: one line can fail in several ways."""
-    seen: set[int] = set()
-    pending: list[BaseException | None] = [error]
-    while pending:
-        current = pending.pop()
-        if current is None or id(current) in seen:
-            continue
-        seen.add(id(current))
-        yield type(current)
-        pending += [current.__cause__, current.__context__]
-        if isinstance(current, BaseExceptionGroup):
-            pending += current.exceptions

@@ -110,6 +110,12 @@ class DeliveryMonitor:
         if shortage := self.scheduler.thread_shortage():
             fix = "restart the process, and give the handlers' network calls a timeout"
             return ComponentHealth.not_live(f"{shortage}: {fix}")
+        blockage = self.scheduler.loop_watch.blockage()
+        if blockage and self.scheduler.loop_watch.is_blocked_beyond_timeout():
+            return ComponentHealth.not_live(
+                f"{blockage}, beyond the handler's timeout: restart the process, and see the log "
+                "for the blocking call"
+            )
         if (since := self.scheduler.waiting_since) is not None:
             seconds = time.monotonic() - since
             return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
@@ -122,6 +128,8 @@ class DeliveryMonitor:
             "abandoned handler(s)": self.scheduler.abandoned_handlers,
         }
         details = [f"{count} {what}" for what, count in counts.items() if count]
+        if blockage:
+            details.append(blockage)
         return ComponentHealth.ready("; ".join(["running", *details]))
 
     def _report_error(self, error: BaseException) -> dt.timedelta:
@@ -167,7 +175,10 @@ class DeliveryMonitor:
     def _report_stalls(self) -> dt.timedelta:
         now = time.monotonic()
         slow = self._slow_handlers()
+        waiting = self.scheduler.waiting_for_loop()  # the blocked loop has its own warning
         for item in slow - self._slow:
+            if item.queue.subscriber in waiting:
+                continue
             _logger.warning(
                 "subscriber %r has been handling event %s for more than %g s; if that is "
                 "expected, raise consumer.slow-handler-threshold",

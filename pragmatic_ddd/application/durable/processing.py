@@ -8,16 +8,18 @@
     give_up_on, an invalid payload              dead letter    yes
     a refused commit, an early commit           dead letter    yes
     RetryLater(counted=True)                    retry policy   yes
-    any other exception, a repeated crash       retry policy   yes
+    any other exception                         retry policy   yes
+    any exception after the shutdown            retry          no
     no turn in the rate limit, a skip           none           no
 
 The first line and an early commit apply to a whole batch. After any other failure, a batch is split
 in halves until the failing event is alone. A timeout also makes later batches smaller.
 
-A crash does not show which event has caused it. Events that were taken over twice are *suspects*: a
-process runs one at a time and records its start, and only a crash after that uses an attempt.
+For events that were running during a crash, see ``isolation``.
 """
 
+import asyncio
+import concurrent.futures
 import contextlib
 import contextvars
 import datetime as dt
@@ -34,6 +36,7 @@ import attrs
 from pragmatic_ddd.application.durable.calls import UNDONE_COMMIT, Callback, HandlerCall
 from pragmatic_ddd.application.durable.config import Retry, RetryLater, is_postponement
 from pragmatic_ddd.application.durable.handler_outages import HandlerOutages
+from pragmatic_ddd.application.durable.isolation import MAX_ISOLATED_CRASHES, Isolation, is_poison
 from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import CallSupervisor, WorkerReplaced
@@ -41,7 +44,11 @@ from pragmatic_ddd.application.durable.throttle import Throttle
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.consumption import is_unplaced
 from pragmatic_ddd.application.events.decoding_errors import is_invalid_event, outage_behind
-from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
+from pragmatic_ddd.application.events.handler_errors import (
+    as_failure,
+    is_from_signal,
+    release_frames,
+)
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.inbox.watermark import new_message_id
 from pragmatic_ddd.application.message_context import current_delivery
@@ -49,7 +56,7 @@ from pragmatic_ddd.application.metrics import report_throttling, report_timeout
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
 from pragmatic_ddd.domain.callables import is_true
-from pragmatic_ddd.domain.events import DomainEvent, is_default_job_key
+from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
     BroadcastSendError,
     BrokerUnavailableError,
@@ -78,7 +85,6 @@ _QUIET_CONFLICTS = 7  # attempts, which take up to two minutes with the default 
 WAIT_BACKOFF = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(seconds=30))
 _MIN_RETRY_LATER = dt.timedelta(milliseconds=10)
 _MAX_PROBE_INTERVAL = dt.timedelta(minutes=1)
-_ISOLATION_WAIT_SECONDS = 1.0
 # An operator can skip the events of an older claim, which is not expected to start further calls.
 _RECHECK_SECONDS = 0.25
 # With an inbox, calls that have their turns could pile up in the wait for a connection.
@@ -115,10 +121,12 @@ class DeliveryProcessor:
         metrics: Counts calls and failures.
         on_failure: Called with each failed delivery, once its queue has the result.
         delay: Returns a policy's delay after a number of failures. By default, it has jitter.
+        keeps_tracebacks: Whether the errors keep their frames after they have been reported.
         outages: The handlers that cannot reach the database.
         supervisor: Runs and ends the calls.
         tracebacks: The tracebacks that need not be logged again.
-        stopped: Set once results are no longer recorded, although a handler may still run.
+        isolation: Keeps the events that may crash the process apart.
+        stopped: Set once the shutdown no longer waits, although a handler may still run.
     """
 
     store: IDeliveryStore
@@ -126,12 +134,17 @@ class DeliveryProcessor:
     metrics: IEventMetrics
     on_failure: Callable[[Item, Exception], None] = lambda *_: None
     delay: Callable[[Retry | Backoff, int], dt.timedelta] = _delay_with_jitter
+    keeps_tracebacks: bool = False
     outages: HandlerOutages = attrs.field(factory=HandlerOutages, init=False)
     supervisor: CallSupervisor = attrs.field(factory=CallSupervisor, init=False)
     tracebacks: LoggedTracebacks = attrs.field(factory=LoggedTracebacks, init=False)
     stopped: threading.Event = attrs.field(factory=threading.Event, init=False)
     _throttles: dict[str, Throttle] = attrs.field(factory=dict, init=False)
-    _isolation: threading.Lock = attrs.field(factory=threading.Lock, init=False)
+    isolation: Isolation = attrs.field(init=False)
+
+    @isolation.default
+    def _new_isolation(self) -> Isolation:
+        return Isolation(self.supervisor)
 
     @property
     def is_in_handler(self) -> bool:
@@ -160,11 +173,12 @@ class DeliveryProcessor:
         if throttle is not None:
             batch = batch[: throttle.split_size]
         attempt = _Attempt(self, subscriber, handler, throttle, replace_worker)
-        if first.delivery.has_crashed:
-            crash = RuntimeError("the process crashed or lost its lease while handling this event")
-            attempt.fail(first, crash, attempt.counted(first.delivery))
+        if is_poison(first.delivery):
+            attempt.fail(first, RuntimeError(_CRASHES), _DEAD_LETTER)
         elif first.delivery.is_suspect:
             self._run_suspect(attempt, first)
+        elif first.delivery.takeovers:
+            attempt.record_start_and_run(first)
         else:
             attempt.run(batch)
         if attempt.is_throttled:
@@ -186,20 +200,15 @@ class DeliveryProcessor:
         return self._throttles.get(name)
 
     def _run_suspect(self, attempt: "_Attempt", item: Item) -> None:
-        """Keep suspects apart, so that the one that crashes does not use the others' attempts."""
-        acquire = functools.partial(self._isolation.acquire, timeout=_ISOLATION_WAIT_SECONDS)
-        if not attempt.subscriber.workers.blocking(acquire):  # free the worker for other events
-            busy = RuntimeError(
-                f"crashes or shutdowns have interrupted this event {item.delivery.takeovers} "
-                "times. Such events run one at a time, and another is running: look for a "
-                "slow handler in the log"
-            )
-            attempt.fail(item, busy, attempt.waiting(item.delivery))
-            return
-        try:
-            attempt.record_start_and_run(item)
-        finally:
-            self._isolation.release()
+        with self.isolation.turn(attempt.subscriber, item.delivery) as has_turn:
+            if has_turn:
+                attempt.record_start_and_run(item)
+                return
+        busy = RuntimeError(
+            "this event was running when its process crashed. Such events run one at a time, and "
+            "another is running: look for a slow handler in the log"
+        )
+        attempt.fail(item, busy, attempt.waiting(item.delivery))
 
     def _set_probe(
         self, subscriber: DurableSubscriber, pause: DeliveryResult | None, *, was_paused: bool
@@ -261,14 +270,22 @@ class _Attempt:
             return
         batch = list(events)
         started_at = time.monotonic()
-        call = HandlerCall(self.handler.timeout, may_repeat=self.throttle is None)
+        call = HandlerCall(
+            self.handler.timeout,
+            may_repeat=self.throttle is None,
+            subscriber=self.subscriber.name,
+            uses_loop=self.handler.uses_loop,
+        )
         try:
             is_marked = self._supervise(call, events)
         except _NoTurnError:
             self.is_throttled = True
             return
         except BaseException as raised:
-            if isinstance(raised, WorkerReplaced) or is_from_signal(raised):
+            if isinstance(raised, WorkerReplaced):
+                self._release_frames(raised)
+                raise
+            if is_from_signal(raised):
                 raise
             error = as_failure(raised)
         else:
@@ -282,6 +299,11 @@ class _Attempt:
         # Outside `except`, or later errors would chain to it.
         if not isinstance(call.interruption, ClaimLostError):
             self._after_failed_call(call, events, error, started_at)
+        self._release_frames(error)
+
+    def _release_frames(self, error: BaseException) -> None:
+        if not self.processor.keeps_tracebacks:
+            release_frames(error)
 
     def _supervise(self, call: HandlerCall, events: dict[Item, DomainEvent]) -> bool:
         supervisor = self.processor.supervisor
@@ -339,7 +361,6 @@ class _Attempt:
         """Return whether a failed call's marks are stored, or ``None`` to let the release check."""
         if not call.open_marks:
             return False
-        # After the shutdown, the check would open a connection that nothing closes.
         if isinstance(error, InboxUnavailableError) or self.processor.stopped.is_set():
             return None
         marked = [mark.delivery for mark in call.open_marks]
@@ -375,6 +396,7 @@ class _Attempt:
             error="; ".join([_stored_error(error), *notes]),
             traceback=text,
             is_gap=isinstance(error, EventGapError),
+            is_cancelled=isinstance(error.__cause__ or error, _CANCELLATIONS),
             failed_at=time.monotonic(),
             saga_key=self.saga_key,
             open_marks=[mark for mark in marks if mark.delivery.queue_key == item.queue.key],
@@ -466,7 +488,7 @@ class _Attempt:
             if not is_marked:
                 self.subscriber.workers.blocking(lambda: self.processor.store.complete(deliveries))
         except ClaimLostError as error:
-            self._handle_failure(batch, error)
+            self._finish_late(batch, error)
         except OutboxStoreError as error:
             _logger.log(
                 failure_level(error),
@@ -479,6 +501,31 @@ class _Attempt:
         else:
             for item in batch:
                 item.queue.finished += 1
+
+    def _finish_late(self, batch: Sequence[Item], error: ClaimLostError) -> None:
+        """Keep the success of a call whose claim was taken over, where that can reorder nothing.
+
+        Otherwise, a handler that always stalls the renewal of its lease would never finish.
+        """
+        independent = [
+            item.delivery
+            for item in batch
+            if self.handler.is_independent(item.delivery.message) and not self.handler.has_inbox
+        ]
+        complete = functools.partial(self.processor.store.complete_late, independent)
+        try:
+            done = self.subscriber.workers.blocking(complete) if independent else ()
+        except OutboxStoreError as store_error:  # the new owner handles them again
+            level = failure_level(store_error, otherwise=logging.DEBUG)
+            _logger.log(level, "cannot record a late success: %s", store_error)
+            done = ()
+        for item in batch:
+            if item.queue.result is not None:
+                continue
+            if item.delivery in done:
+                item.queue.finished += 1
+            else:
+                self.fail(item, error, self.waiting(item.delivery))
 
     def _handle_failure(
         self, batch: Sequence[Item], error: Exception, call: HandlerCall | None = None
@@ -498,6 +545,7 @@ class _Attempt:
                 len(batch),
                 "; ".join([error_line(error), *_commit_notes(call)]),
             )
+            self._release_frames(error)
             self._run_halves(batch)
         elif isinstance(error, RetryLater):
             self.fail(first, error, self._requested_retry(first.delivery, error), call)
@@ -525,6 +573,8 @@ class _Attempt:
                 self.run(half)
 
     def _is_still_wanted(self, batch: Sequence[Item]) -> bool:
+        if self.processor.stopped.is_set():
+            return False
         if time.monotonic() - self.began_at < _RECHECK_SECONDS:
             return True
         check = functools.partial(
@@ -544,6 +594,8 @@ class _Attempt:
             return None
         cause = error.__cause__ if isinstance(error, BroadcastSendError) else error
         if isinstance(cause, InboxUnavailableError | BrokerUnavailableError | ClaimLostError):
+            return self.waiting(delivery)
+        if self.processor.stopped.is_set():  # its loop or its clients may have been closed
             return self.waiting(delivery)
         if not retry.pauses(error):
             return None
@@ -565,10 +617,9 @@ class _Attempt:
             is_first = delivery.attempts == _QUIET_CONFLICTS
             if delivery.attempts < _QUIET_CONFLICTS:
                 retry_level = logging.INFO
-        is_independent = not self.handler.is_ordered or is_default_job_key(message.aggregate_id)
         if is_dead and self.handler.is_cron_tick(message):
             outcome = "dead-lettered it; the next tick replaces it"
-        elif is_dead and is_independent:
+        elif is_dead and self.handler.is_independent(message):
             outcome = "dead-lettered it; it needs a replay or skip"
         elif is_dead and self.handler.latest_only:
             outcome = "dead-lettered it; a later event of the same type supersedes it"
@@ -601,6 +652,12 @@ class _Attempt:
 
 
 _DEAD_LETTER = DeliveryResult(status=DeliveryStatus.FAILED, counted=True)
+_CANCELLATIONS = (asyncio.CancelledError, concurrent.futures.CancelledError)
+_CRASHES = (
+    "the process crashed or lost its lease while handling this event, "
+    f"{MAX_ISOLATED_CRASHES} times in isolation: look for a native crash, a lack of memory, or "
+    "code that holds the GIL for longer than durable.lease"
+)
 
 
 def _stored_error(error: Exception) -> str:

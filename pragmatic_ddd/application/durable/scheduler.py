@@ -1,5 +1,6 @@
 """The thread that claims, renews and releases queues for all durable subscribers of a process."""
 
+import asyncio
 import contextlib
 import contextvars
 import datetime as dt
@@ -13,6 +14,9 @@ from weakref import WeakSet
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE, DurableConfig
+from pragmatic_ddd.application.durable.late_calls import LateCalls
+from pragmatic_ddd.application.durable.leases import Leases
+from pragmatic_ddd.application.durable.loop_watch import LoopWatch
 from pragmatic_ddd.application.durable.processing import WAIT_BACKOFF, DeliveryProcessor, Item
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import WorkerReplaced
@@ -21,8 +25,9 @@ from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.application.polling import PollInterval
+from pragmatic_ddd.application.process import call_before_thread_pools_close
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
-from pragmatic_ddd.errors import OutboxStoreError, PragmaticError
+from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import (
     ClaimedQueue,
@@ -39,7 +44,9 @@ _RELEASE_SECONDS = 3.0
 # How long after a claim has become due a fast subscriber still claims new events on insert. Without
 # this, the events that arrive during each claim would make the next claim necessary.
 _MAX_OVERTAKING_SECONDS = 0.1
-_RENEW_AT = 2 / 3  # of the lease remaining
+# A process that has not shut down this long after its main thread ended has other work.
+_EXIT_SECONDS = 2.0
+_EXIT_POLL_SECONDS = 0.02
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=2))
 _LOCK_BACKOFF = Backoff(base=dt.timedelta(milliseconds=5), cap=dt.timedelta(milliseconds=500))
 
@@ -52,6 +59,8 @@ class DeliveryScheduler:
         paused: Whether each subscriber was paused at its last claim.
         activity: Changes whenever deliveries are stored or released in this process.
         on_backlog_end: Called when ``has_backlog`` has become false. It must not block.
+        loop_watch: Watches the event loop, if a subscriber uses it.
+        late_calls: Keeps the leases of the calls that outlast the shutdown.
     """
 
     def __init__(
@@ -93,6 +102,14 @@ class DeliveryScheduler:
         self._locked_rounds = 0
         self._failure_reminder = Reminder()
         self._stop_at = math.inf
+        # While the process seems to exit: when to stop waiting for calls, and when to claim again.
+        self._exit_at = math.inf
+        self._resume_at = math.inf
+        self._leases = Leases(self._store, config.lease)
+        self.loop_watch = LoopWatch(processor.supervisor)
+        self.late_calls = LateCalls(
+            processor, list(self._buffers.values()), self._leases, self.loop_watch
+        )
         self._wake_up = WakeUp()
         self._thread = JoinableThread("durable-scheduler", self._run)
 
@@ -125,13 +142,27 @@ class DeliveryScheduler:
             return "asyncio.to_thread has had no free thread since a handler was cancelled"
         return None
 
+    def waiting_for_loop(self) -> set[str]:
+        """Return the names of the subscribers whose event loop is blocked."""
+        if not self.loop_watch.is_blocked:
+            return set()
+        return {name for name, buffer in self._buffers.items() if buffer.subscriber.uses_loop}
+
     def has_backlog(self) -> bool:
         """Return whether a new event would wait behind due deliveries, for every subscriber."""
         return 0 < len(self._with_backlog) == len(self._buffers)
 
-    def start(self) -> None:
-        """Start the thread."""
+    def start(self, get_loop: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
+        """Start the thread. ``get_loop`` is called only if a subscriber uses the event loop."""
+        on_loop = [buffer for buffer in self._buffers.values() if buffer.subscriber.uses_loop]
+        if on_loop and get_loop is not None:
+            self.loop_watch.start(
+                get_loop(),
+                is_needed=lambda: not all(buffer.is_empty for buffer in on_loop),
+                on_resume=self._wake_up.notify,
+            )
         self._thread.start()
+        call_before_thread_pools_close(self._finish_calls_before_exit)
 
     def poll_sooner_after_events(self) -> None:
         """Poll more often for five seconds after a claim has found deliveries."""
@@ -208,12 +239,36 @@ class DeliveryScheduler:
     def shutdown(self) -> None:
         """Let running handlers finish, and release the other deliveries. Idempotent."""
         seconds = self._config.shutdown_timeout.total_seconds()
-        self._stop_at = min(self._stop_at, time.monotonic() + seconds)
+        self._stop_at = min(self._stop_at, self._exit_at, time.monotonic() + seconds)
         for buffer in self._buffers.values():
             buffer.expire(close=True)
         self._wake_up.notify()
         if not self._processor.is_in_handler:  # the thread waits for that handler
             self._thread.join(seconds + 2 * _RELEASE_SECONDS)
+
+    def _finish_calls_before_exit(self) -> None:
+        """Wait for the running calls while they can still use thread pools.
+
+        It is too early to shut down, because a pool may be running the rest of the program.
+        """
+        if not self.is_alive or self._stop_at != math.inf:
+            return
+        self._exit_at = time.monotonic() + self._config.shutdown_timeout.total_seconds()
+        self._wake_up.notify()
+        try:
+            while self.running() and time.monotonic() < self._exit_at:
+                time.sleep(_EXIT_POLL_SECONDS)
+        finally:
+            self._exit_at = time.monotonic()
+            self._resume_at = self._exit_at + _EXIT_SECONDS
+
+    def _may_start_calls(self, buffer: ClaimBuffer) -> bool:
+        is_blocked = buffer.subscriber.uses_loop and self.loop_watch.is_blocked
+        is_exiting = self._exit_at != math.inf
+        return not (is_blocked or is_exiting or self._processor.isolation.is_exclusive)
+
+    def _demand(self, buffer: ClaimBuffer) -> int:
+        return buffer.demand() if self._may_start_calls(buffer) else 0
 
     def _requests_on_insert(self, events: Sequence[ReceivedEvent]) -> list[ClaimRequest]:
         if not self.is_alive or self._failures or self._stop_at != math.inf:
@@ -229,7 +284,7 @@ class DeliveryScheduler:
     def _limit_on_insert(self, buffer: ClaimBuffer) -> int:
         name = buffer.subscriber.name
         now = time.monotonic()
-        if self._processor.throttled_until(name) > now:
+        if self._processor.throttled_until(name) > now or not self._may_start_calls(buffer):
             return 0
         overdue_seconds = now - self._claim_due_at(name)
         if overdue_seconds < 0:
@@ -267,41 +322,22 @@ class DeliveryScheduler:
         while (wait := self._round()) < end - time.monotonic() and self._to_release:
             time.sleep(wait)
         self._processor.stopped.set()
-        for item in self.running():
-            _logger.error(
-                "subscriber %r is still handling event %s after durable.shutdown-timeout; unless "
-                "it commits, the event is handled again when its lease has expired",
-                item.queue.subscriber,
-                item.delivery.message.message_id,
-            )
-        self._abandon_suspects()
+        self.loop_watch.stop()
+        self.late_calls.start()
         for buffer in self._buffers.values():
             buffer.subscriber.workers.close()
-
-    def _abandon_suspects(self) -> None:
-        """Keep the next owner from taking a recorded start for a crash."""
-        held = [queue for buffer in self._buffers.values() for queue in buffer.held()]
-        queues = [
-            queue
-            for queue in (*held, *self._to_release)
-            if any(delivery.is_suspect for delivery in queue.deliveries)
-        ]
-        if not queues:
-            return
-        try:
-            self._store.abandon(queues)
-        except OutboxStoreError as error:
-            _logger.log(
-                failure_level(error),
-                "cannot record the shutdown, so it may use an attempt: %s",
-                error,
-            )
 
     def _round(self) -> float:
         """Return the seconds until the next round. Never raises."""
         try:
             self._renew()
             self._release()
+            if self._resume_at < time.monotonic() and not self.running():
+                self._exit_at = math.inf
+                self._resume_at = math.inf
+            if min(self._stop_at, self._exit_at) != math.inf:
+                # At once, because the process may be killed before its shutdown has ended.
+                self._leases.record_shutdown(self._held())
             if self._stop_at == math.inf:
                 self._claim()
         except BaseException as error:  # noqa: BLE001  # logged; the thread must survive
@@ -318,16 +354,16 @@ class DeliveryScheduler:
         for name, buffer in self._buffers.items():
             if not buffer.is_empty:
                 waits.append(_BUSY_TICK_SECONDS)
-            if self._stop_at == math.inf and buffer.demand():
+            if self._stop_at == math.inf and self._demand(buffer):
                 waits.append(self._claim_at[name] - time.monotonic())
         return max(min(waits), 0.0)
 
-    def _renew(self) -> None:
-        soon = time.monotonic() + self._config.lease.total_seconds() * _RENEW_AT
+    def _held(self) -> list[ClaimedQueue]:
         held = [queue for buffer in self._buffers.values() for queue in buffer.held()]
-        held = [queue for queue in (*held, *self._to_release) if queue.deadline]
-        if any(queue.deadline < soon for queue in held):
-            self._store.renew(held)
+        return held + self._to_release
+
+    def _renew(self) -> None:
+        self._leases.renew(self._held())
         self._processor.supervisor.end_revoked()
 
     def _release(self) -> None:
@@ -337,6 +373,7 @@ class DeliveryScheduler:
         self._has_just_released = bool(self._to_release)
         if queues := self._to_release:
             self.activity = object()
+            self._leases.report_stall(queues)
             self._to_release = list(self._store.release(queues))
             is_stuck = len(self._to_release) == len(queues)
             self._locked_rounds = self._locked_rounds + 1 if is_stuck else 0
@@ -363,7 +400,7 @@ class DeliveryScheduler:
                 max(1, limit >> self._failures), buffer.held() + self._to_release
             )
             for name, buffer in self._buffers.items()
-            if self._claim_at[name] <= now and (limit := buffer.demand())
+            if self._claim_at[name] <= now and (limit := self._demand(buffer))
         ]
         claims = self._store.claim(requests) if requests else ()
         now = time.monotonic()
@@ -408,7 +445,7 @@ class DeliveryScheduler:
         name = buffer.subscriber.name
         is_deferred = False
         batches = 0
-        while batch := buffer.take():
+        while batch := self._take(buffer):
             replace_worker = functools.partial(self._replace_worker, buffer, batch)
             try:
                 if self._processor.process(buffer.subscriber, batch, replace_worker):
@@ -432,6 +469,11 @@ class DeliveryScheduler:
                 is_deferred = all(self._may_defer(item.queue) for item in batch)
         if not is_deferred:
             self._wake_up.notify()
+
+    def _take(self, buffer: ClaimBuffer) -> list[Item]:
+        if not self._may_start_calls(buffer):
+            buffer.expire()
+        return buffer.take()
 
     def _replace_worker(self, buffer: ClaimBuffer, batch: Sequence[Item]) -> None:
         """Take the batch and the place of a worker whose handler is abandoned."""

@@ -12,7 +12,7 @@ from pragmatic_ddd.application.durable.batch_limit import BatchLimit
 from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.application.durable.rate_limits import IRateLimiter
 from pragmatic_ddd.application.threads import ReusedThreads, Task
-from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.events import DomainEvent, is_default_job_key
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue, ClaimRequest
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
@@ -79,6 +79,8 @@ class DurableHandler:
         latest_only: Whether a later event of the same type and aggregate supersedes an event.
         cron_ticks: The job names and schedules whose ticks are superseded even without that.
         conflicts: The errors of a call that has lost to a concurrent transaction.
+        uses_loop: Whether its calls run on the event loop, at least in part.
+        has_inbox: Whether a transaction of its own records the event.
         batch_limit: The current batch size, which is below ``batch_size`` after a timeout.
     """
 
@@ -94,9 +96,15 @@ class DurableHandler:
     latest_only: bool = False
     cron_ticks: frozenset[tuple[str, str]] = frozenset()
     conflicts: tuple[type[Exception], ...] = ()
+    uses_loop: bool = False
+    has_inbox: bool = False
     batch_limit: BatchLimit = attrs.field(
         default=attrs.Factory(lambda self: BatchLimit(self.batch_size), takes_self=True), init=False
     )
+
+    def is_independent(self, message: OutboxMessage) -> bool:
+        """Return whether no later event has to wait for a message."""
+        return not self.is_ordered or is_default_job_key(message.aggregate_id)
 
     def is_cron_tick(self, message: OutboxMessage) -> bool:
         """Return whether a message is a tick of a cron job, as opposed to an enqueued job."""
@@ -115,6 +123,7 @@ class DurableSubscriber:
         workers: Runs them.
         limiter: Enforces its rate limit, if it has one.
         fair_by: The header whose values take turns, if any.
+        uses_loop: Whether any of its handlers does.
     """
 
     name: str
@@ -123,6 +132,11 @@ class DurableSubscriber:
     workers: IWorkers = attrs.Factory(ThreadWorkers)
     limiter: IRateLimiter | None = None
     fair_by: str | None = None
+    uses_loop: bool = attrs.field(init=False)
+
+    @uses_loop.default
+    def _has_handler_on_loop(self) -> bool:
+        return any(handler.uses_loop for handler in self.handlers.values())
 
     def request(self, limit: int, held: Sequence[ClaimedQueue] = ()) -> ClaimRequest:
         """Return a request for up to ``limit`` deliveries."""

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from pragmatic_ddd.application.durable.calls import Callback, HandlerCall, current_call
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
+from pragmatic_ddd.application.events.handler_errors import release_frames
 from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
@@ -47,6 +48,10 @@ class CallSupervisor:
         """The number of abandoned handlers that have not returned yet."""
         return sum(call.is_abandoned for call in self._running.copy())
 
+    def calls(self) -> list[HandlerCall]:
+        """Return the running calls, including the abandoned ones."""
+        return list(self._running.copy())
+
     def run_in_worker(
         self,
         call: HandlerCall,
@@ -77,6 +82,8 @@ class CallSupervisor:
                 outcome.set_result(function())
             except BaseException as error:  # noqa: BLE001  # raised in the worker
                 outcome.set_exception(error)
+                if call.interruption is not None:  # the worker raises that instead
+                    release_frames(error)
             return True
 
         def run() -> None:

@@ -1,7 +1,8 @@
-"""Turns whatever a handler raises into an ordinary failure, unless a signal has caused it."""
+"""What a handler raises: whether it is an ordinary failure, and how to free its memory."""
 
 import signal
 import traceback
+from collections.abc import Iterator
 
 from pragmatic_ddd.application.threads import in_main_thread
 
@@ -13,6 +14,31 @@ def as_failure(error: BaseException) -> Exception:
     failure = RuntimeError(f"the subscriber raised {error!r}")
     failure.__cause__ = error
     return failure
+
+
+def linked_errors(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error, and all that are chained to it or grouped in it."""
+    seen: set[int] = set()
+    pending: list[BaseException | None] = [error]
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        pending += [current.__cause__, current.__context__]
+        if isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
+
+
+def release_frames(error: BaseException) -> None:
+    """Drop the tracebacks of an error that has been reported, and so the handler's variables.
+
+    Any frame that stores the error forms a cycle with it, which only the garbage collector would
+    free. ``traceback.clear_frames`` is not safe, because it closes suspended coroutines.
+    """
+    for linked in linked_errors(error):
+        linked.__traceback__ = None
 
 
 def is_from_signal(error: BaseException) -> bool:

@@ -1,0 +1,83 @@
+"""Finds the event that crashes its process, without blaming the events that ran beside it.
+
+A crash does not show which event has caused it, so each one narrows the search::
+
+    crashes   the next call
+    1         records its start
+    2, 3      runs apart from other suspects
+    4         runs alone in its process
+    5         none: the event is a dead letter
+
+``ClaimedDelivery.crashes`` counts recorded starts, so it is one less. No crash uses an attempt.
+"""
+
+import contextlib
+import functools
+import logging
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+
+from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
+from pragmatic_ddd.application.durable.supervision import CallSupervisor
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery
+
+_logger = logging.getLogger(__name__)
+
+MAX_ISOLATED_CRASHES = 3
+
+_TURN_WAIT_SECONDS = 1.0
+# A call that takes longer must not keep the whole process waiting.
+_DRAIN_SECONDS = 10.0
+_POLL_SECONDS = 0.05
+
+
+def is_poison(delivery: ClaimedDelivery) -> bool:
+    """Return whether a delivery has crashed its process in every isolated call."""
+    return delivery.crashes > MAX_ISOLATED_CRASHES
+
+
+class Isolation:
+    """Lets the suspects of a process take turns. Thread-safe.
+
+    Attributes:
+        is_exclusive: Whether a suspect has its last turn, during which no other call may start.
+    """
+
+    def __init__(self, supervisor: CallSupervisor) -> None:
+        self.is_exclusive = False
+        self._supervisor = supervisor
+        self._turn = threading.Lock()
+
+    @contextlib.contextmanager
+    def turn(self, subscriber: DurableSubscriber, delivery: ClaimedDelivery) -> Iterator[bool]:
+        """Yield whether the suspect may run. It waits briefly, to leave its worker to others."""
+        acquire = functools.partial(self._turn.acquire, timeout=_TURN_WAIT_SECONDS)
+        if not subscriber.workers.blocking(acquire):
+            yield False
+            return
+        try:
+            self.is_exclusive = delivery.crashes == MAX_ISOLATED_CRASHES
+            _logger.warning(
+                "event %s was running in subscriber %r when its process crashed or stalled, so %s",
+                delivery.message.message_id,
+                subscriber.name,
+                "this process starts no other handler until it has ended"
+                if self.is_exclusive
+                else "it runs apart from other such events",
+            )
+            if self.is_exclusive:
+                self._wait_for_other_calls(subscriber)
+            yield True
+        finally:
+            self.is_exclusive = False
+            self._turn.release()
+
+    def _wait_for_other_calls(self, subscriber: DurableSubscriber) -> None:
+        deadline = time.monotonic() + _DRAIN_SECONDS
+        while time.monotonic() < deadline:
+            # Wait first, because another worker may be about to start a call.
+            subscriber.workers.wait(Future(), _POLL_SECONDS)
+            if all(call.is_abandoned for call in self._supervisor.calls()):
+                return

@@ -1,0 +1,89 @@
+"""Renews the leases of a process, and records why they may expire."""
+
+import datetime as dt
+import logging
+import time
+from collections.abc import Sequence
+from weakref import WeakSet
+
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports.deliveries import ClaimedQueue, IDeliveryStore
+
+_logger = logging.getLogger(__name__)
+
+_RENEW_AT = 2 / 3  # of the lease remaining
+_MAX_NAMED_EVENTS = 5
+
+
+class Leases:
+    """Only one thread at a time may use it.
+
+    Attributes:
+        shutdown_error: Why the latest ``record_shutdown`` has failed, if it has.
+    """
+
+    def __init__(self, store: IDeliveryStore, lease: dt.timedelta) -> None:
+        self.shutdown_error: OutboxStoreError | None = None
+        self._store = store
+        self._seconds = lease.total_seconds()
+        self._stalled: WeakSet[ClaimedQueue] = WeakSet()
+        self._with_recorded_shutdown: WeakSet[ClaimedQueue] = WeakSet()
+        self._is_failing = False
+
+    def renew(self, queues: Sequence[ClaimedQueue]) -> None:
+        """Renew all leases if one is due, or raise ``OutboxStoreError``."""
+        deadlines = {queue: queue.deadline for queue in queues if queue.deadline}
+        soon = time.monotonic() + self._seconds * _RENEW_AT
+        if not any(deadline < soon for deadline in deadlines.values()):
+            return
+        was_failing = self._is_failing
+        self._is_failing = True
+        self._store.renew(list(deadlines))
+        self._is_failing = False
+        if not was_failing:  # an outage has its own message
+            self._report_expired(deadlines)
+
+    def report_stall(self, queues: Sequence[ClaimedQueue]) -> None:
+        """Log the leases that have expired since they were last renewed."""
+        if not self._is_failing:
+            self._report_expired({queue: queue.deadline for queue in queues if queue.deadline})
+
+    def record_shutdown(self, queues: Sequence[ClaimedQueue]) -> None:
+        """Keep the next owner from taking the end of this process for a crash. Never raises."""
+        self.shutdown_error = None
+        unrecorded = [queue for queue in queues if queue not in self._with_recorded_shutdown]
+        if not unrecorded:
+            return
+        try:
+            self._store.abandon(unrecorded)
+        except OutboxStoreError as error:
+            self.shutdown_error = error
+        else:
+            self._with_recorded_shutdown.update(unrecorded)
+
+    def _report_expired(self, deadlines: dict[ClaimedQueue, float]) -> None:
+        now = time.monotonic()
+        expired = [
+            queue
+            for queue, deadline in deadlines.items()
+            if deadline < now and queue not in self._stalled
+        ]
+        if not expired:
+            return
+        self._stalled.update(expired)
+        events = [_describe_current_event(queue) for queue in expired[:_MAX_NAMED_EVENTS]]
+        if len(expired) > len(events):
+            events.append(f"{len(expired) - len(events)} more")
+        _logger.warning(
+            "this process has not renewed its leases for %.0f s, so another one may have started "
+            "the same events: %s. If a handler holds the GIL for that long, as native code can, "
+            "run that code in a child process, or raise durable.lease from %g s",
+            now - min(deadlines[queue] for queue in expired) + self._seconds,
+            ", ".join(events),
+            self._seconds,
+        )
+
+
+def _describe_current_event(queue: ClaimedQueue) -> str:
+    delivery = queue.deliveries[min(queue.finished, len(queue.deliveries) - 1)]
+    return f"{delivery.message.message_id} of subscriber {queue.subscriber!r}"
