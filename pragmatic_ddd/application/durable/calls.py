@@ -28,6 +28,9 @@ _logger = logging.getLogger(__name__)
 
 # How long a cancelled task may take to clean up.
 _CANCEL_SECONDS = 2.0
+_TICK_SECONDS = 0.25
+# If a tick is this late, no thread could run: one held the GIL, or the process was suspended.
+_STALL_SECONDS = 1.0
 
 UNDONE_COMMIT = "its commit() was rolled back too, because of allow_commit=True"
 
@@ -81,6 +84,7 @@ class HandlerCall:
         self._deadline = self._running_since + self._seconds
         self._paused_at: float | None = None
         self._pauses = 0
+        self._ticked_at: float | None = None
         self._may_repeat = may_repeat
         self._needs_new_turn = False
         self._cancellations: list[Callback] = []
@@ -90,6 +94,7 @@ class HandlerCall:
     def remaining_seconds(self) -> float:
         """Return the time until the timeout, if the clock runs from now on."""
         with self._lock:
+            self._skip_stall()
             return self._deadline - (self._paused_at or time.monotonic())
 
     def share_of_timeout(self) -> float:
@@ -98,6 +103,16 @@ class HandlerCall:
             return 0.0
         return 1 - self.remaining_seconds() / self._seconds
 
+    def tick(self) -> float:
+        """Show that the process is running. Return the seconds until the next tick."""
+        if self._lock.acquire(blocking=False):  # all calls share the ticking thread
+            try:
+                self._skip_stall()
+                self._ticked_at = time.monotonic()
+            finally:
+                self._lock.release()
+        return _TICK_SECONDS
+
     def stop_clock(self, since: float | None = None) -> None:
         """Keep the timeout from advancing until ``start_clock``. Such pauses may overlap.
 
@@ -105,6 +120,7 @@ class HandlerCall:
             since: The monotonic time at which the pause began, if that was noticed late.
         """
         with self._lock:
+            self._skip_stall()
             self._pauses += 1
             if self._pauses == 1:
                 self._paused_at = max(since or time.monotonic(), self._running_since)
@@ -112,6 +128,7 @@ class HandlerCall:
     def start_clock(self) -> None:
         """End a pause."""
         with self._lock:
+            self._skip_stall()
             self._pauses -= 1
             if not self._pauses and self._paused_at is not None:
                 self._running_since = time.monotonic()
@@ -196,6 +213,16 @@ class HandlerCall:
             self.has_ended = True
             if not self.is_abandoned:
                 self.settled.set_result(None)
+
+    def _skip_stall(self) -> None:
+        """Deduct a stall before any thread can take it for a timeout."""
+        now = time.monotonic()
+        if self._ticked_at is None or now - self._ticked_at < _STALL_SECONDS:
+            return
+        if self._paused_at is None:
+            self._deadline += now - self._ticked_at - _TICK_SECONDS
+            self._running_since = now
+        self._ticked_at = now
 
     @contextlib.contextmanager
     def _registered(self, callbacks: list[Callback], callback: Callback) -> Iterator[None]:

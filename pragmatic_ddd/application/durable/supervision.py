@@ -10,8 +10,9 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from pragmatic_ddd.application.durable.calls import Callback, HandlerCall, current_call
-from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
+from pragmatic_ddd.application.durable.subscribers import DurableSubscriber, IWorkers
 from pragmatic_ddd.application.events.handler_errors import release_frames
+from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
 from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
@@ -93,16 +94,8 @@ class CallSupervisor:
             workers.start(f"handler {subscriber.name}", run)
         except RuntimeError as error:  # not the event's fault, so it must use no attempt
             raise ClaimLostError(f"the handler could not be started: {error}") from error
-        while not call.settled.done():
-            if (seconds := call.remaining_seconds()) > 0:
-                workers.wait(call.settled, min(max(seconds, _MIN_WAIT_SECONDS), _MAX_WAIT_SECONDS))
-            else:
-                workers.wait(call.settled, call.interrupt(call.timeout_error()))
-                try:  # not `workers.blocking`, whose threads hung conditions may be using
-                    start_thread("durable-abandon", call.abandon)
-                except RuntimeError:
-                    call.abandon()
-                workers.wait(call.settled, _MAX_WAIT_SECONDS)
+        with watchdog().watching(call.tick(), call.tick):
+            _wait_until_settled(call, workers)
         if call.interruption is not None:
             raise call.interruption
         return outcome.result()
@@ -131,6 +124,19 @@ class CallSupervisor:
 
     def _is_probing(self) -> bool:
         return self._executor_probe is not None and not self._executor_probe.is_set()
+
+
+def _wait_until_settled(call: HandlerCall, workers: IWorkers) -> None:
+    while not call.settled.done():
+        if (seconds := call.remaining_seconds()) > 0:
+            workers.wait(call.settled, min(max(seconds, _MIN_WAIT_SECONDS), _MAX_WAIT_SECONDS))
+        else:
+            workers.wait(call.settled, call.interrupt(call.timeout_error()))
+            try:  # not `workers.blocking`, whose threads hung conditions may be using
+                start_thread("durable-abandon", call.abandon)
+            except RuntimeError:
+                call.abandon()
+            workers.wait(call.settled, _MAX_WAIT_SECONDS)
 
 
 def _end(call: HandlerCall, on_abandoned: Callback) -> None:

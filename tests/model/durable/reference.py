@@ -62,7 +62,7 @@ class Delivery:
     status: str = "PENDING"
     attempts: int = 0
     failures: int = 0
-    is_started: bool = False
+    recorded_starts: int = 0
     finished_at: int | None = None
     # Dependents may notice a completion only after the release, or after some time.
     is_announced: bool = False
@@ -213,7 +213,7 @@ class Reference:
         lease = self.leases.pop(claim)
         for delivery in self.unfinished():
             if lease.has_shut_down and delivery.queue == lease.queue:
-                delivery.is_started = False
+                delivery.recorded_starts = 0
 
     def grant(self, claim: int, deliveries: list[Delivery]) -> None:
         """Check a claim. The store is free to choose how much of a queue it includes."""
@@ -238,11 +238,13 @@ class Reference:
         if delivery.subscriber == SAGA and not is_cancelled:
             self.saga_logs[event.saga_key].append(event.number)
 
-    def fail(self, delivery: Delivery, status: str, *, counted: bool, backoff: int) -> None:
+    def fail(
+        self, delivery: Delivery, status: str, *, counted: bool, backoff: int, crashes: int
+    ) -> None:
         delivery.status = status
         delivery.attempts += counted
         delivery.failures += 1
-        delivery.is_started = False
+        delivery.recorded_starts = crashes
         delivery.due_at = self.now + backoff
 
     def _finish(self, delivery: Delivery, status: str) -> None:
@@ -262,6 +264,7 @@ class Reference:
             delivery.status = "PENDING"
             delivery.attempts = 0
             delivery.failures = 0
+            delivery.recorded_starts = 0
         return True
 
     def skip(self, delivery: Delivery) -> bool:

@@ -124,15 +124,16 @@ class Worker:
         for actual, expected in zip(queue.deliveries, deliveries, strict=True):
             assert actual.attempts == expected.attempts
             assert actual.failures == expected.failures
-            assert actual.has_crashed == expected.is_started
+            assert actual.crashes == expected.recorded_starts
         self.claims.append(claim)
 
     def start(self, claim: HeldClaim) -> None:
         self.log(f"{self.name} marks {claim.remaining[0]} as started in {self._describe(claim)}")
-        is_marked = self.process.store.mark_started(claim.queue.deliveries[claim.queue.finished])
+        claimed = claim.queue.deliveries[claim.queue.finished]
+        is_marked = self.process.store.mark_started(claimed)
         assert is_marked == self.holds(claim)
         if is_marked:
-            self._deliveries(claim, claim.remaining)[0].is_started = True
+            self._deliveries(claim, claim.remaining)[0].recorded_starts = claimed.crashes + 1
 
     def complete(self, claim: HeldClaim, count: int = 1) -> bool:
         queue = claim.queue
@@ -181,7 +182,10 @@ class Worker:
                 if not delivery.is_finished:
                     backoff = result.retry_in // HOUR
                     status = result.status.value
-                    self.reference.fail(delivery, status, counted=result.counted, backoff=backoff)
+                    crashes = queue.deliveries[queue.finished].crashes
+                    self.reference.fail(
+                        delivery, status, counted=result.counted, backoff=backoff, crashes=crashes
+                    )
 
     def _deliveries(self, claim: HeldClaim, events: Sequence[int]) -> list[Delivery]:
         """Return the deliveries of these events, except those that have been purged."""

@@ -224,22 +224,6 @@ def test_an_unordered_subscriber_continues_behind_a_dead_letter(app, database):
     assert states(database) == [("FAILED", 1), ("DONE", 0)]
 
 
-def test_a_crash_after_a_recorded_start_uses_an_attempt(app, database):
-    @app.subscriber("ship", delay=HOUR, retry=ONCE)
-    def ship(event: Step):
-        assert states(database, f"is_started = 1 AND aggregate_id = '{event.aggregate_id}'")
-
-    with app:
-        publish(app, "a1 b1")
-        assert app.wait_until_idle(PATIENCE)
-    is_first = sa.cast(TABLES.deliveries.c.aggregate_id == "a", sa.Integer)
-    change(database, TABLES.deliveries, takeovers=2, is_started=is_first)
-    pass_time(database)
-    with app:
-        assert app.wait_until_idle(PATIENCE)
-    assert states(database) == [("FAILED", 1), ("DONE", 0)]
-
-
 @on_servers
 def test_a_database_outage_uses_no_attempts(database, new_engine):
     started, resume, mails = threading.Barrier(4), threading.Event(), []

@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.application.durable import handler_outages, processing
+from pragmatic_ddd.application.durable import handler_outages, isolation
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
@@ -66,35 +66,35 @@ def test_the_retry_policy_applies_to_the_errors_of_a_serializer(new_engine, data
     assert states(database) == [state]
 
 
-def store_interrupted(app, database, takeovers):
+def store_interrupted(app, database, *, takeovers, crashes=0):
     """Store an event for subscribers with a delay, as if crashes had interrupted it."""
     with app:
         publish(app, "a1")
         idle(app)
-    change(database, TABLES.deliveries, takeovers=takeovers)
+    change(database, TABLES.deliveries, takeovers=takeovers, is_started=crashes)
     pass_time(database)
 
 
-def test_no_start_is_recorded_while_interrupted_events_still_run_together(app, database):
+def test_no_start_is_recorded_before_an_interruption(app, database):
     @app.subscriber("ship", delay=HOUR, retry=ONCE)
     def ship(event: Step):
         assert not states(database, "is_started = 1")
 
-    store_interrupted(app, database, takeovers=1)
+    store_interrupted(app, database, takeovers=0)
     with app:
         idle(app)
     assert states(database) == [("DONE", 0)]
 
 
 def test_a_suspect_never_runs_beside_a_slow_one(app, database, monkeypatch):
-    monkeypatch.setattr(processing, "_ISOLATION_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(isolation, "_TURN_WAIT_SECONDS", 0.01)
     resume = threading.Event()
     for name in ("export", "thumbnail"):
         app.subscriber(name, event_type=Step, delay=HOUR, retry=ONCE)(lambda _: resume.wait(30))
-    store_interrupted(app, database, takeovers=2)
+    store_interrupted(app, database, takeovers=2, crashes=1)
     with app:
         try:
-            eventually(lambda: states(database, "is_started = 0") == [("RETRYING", 0)])
+            eventually(lambda: states(database, "is_started = 1") == [("RETRYING", 0)])
         finally:
             resume.set()
         eventually(lambda: states(database) == [("DONE", 0)] * 2)
@@ -114,7 +114,7 @@ def test_a_shutdown_during_a_handler_is_not_a_crash(new_engine, database):
         resume.wait(30)
         raise RuntimeError("the process has exited")
 
-    store_interrupted(old, database, takeovers=2)
+    store_interrupted(old, database, takeovers=5, crashes=3)
     with old:
         assert started.wait(30)
     resume.set()

@@ -151,10 +151,10 @@ def test_a_crash_is_attributed_only_to_the_started_delivery(store, database):
     assert store.mark_started(claim(store)[0].deliveries[0])
     pass_time(database)
     found = [one for queue in claim(store) or claim(store) for one in queue.deliveries]
-    assert {one.message.message_id: one.has_crashed for one in found} == {
-        "a1": True,
-        "a2": False,
-        "b1": False,
+    assert {one.message.message_id: one.crashes for one in found} == {
+        "a1": 1,
+        "a2": 0,
+        "b1": 0,
     }
 
 
@@ -171,7 +171,7 @@ def test_a_lease_that_expires_before_the_call_is_not_a_crash(store, database):
     store.release([queue])
     pass_time(database)
     (delivery,) = claim(store)[0].deliveries
-    assert (delivery.has_crashed, delivery.attempts) == (False, 0)
+    assert (delivery.crashes, delivery.attempts) == (0, 0)
 
 
 @on_servers
