@@ -1,8 +1,14 @@
 # Every target installs what it needs. `make help` lists the targets.
-PYTHON ?= python3
+ifndef PYTHON
+# A distribution's Python is built with optimizations, which pyenv's is not by default.
+PYTHON := $(shell /usr/bin/python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' \
+	2>/dev/null && echo /usr/bin/python3 || echo python3)
+endif
 BIN := .venv/bin
+TEST_READY := .venv/.test-ready
 READY := .venv/.ready
 GRPC_READY := .venv-grpc/.ready
+DEMO_READY := build/demo/.ready
 PEERS_READY := build/peers/.ready
 LOCK_READY := build/lock/.ready
 COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --quiet --universal \
@@ -12,6 +18,9 @@ COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --
 INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes -r
 GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-compression rocketmq-grpc sqlalchemy testing)
 SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES)) $(if $(PHASE),--phase=$(PHASE)) $(PARTS)
+# `make test` includes the extended tests of named PARTS. With both goals, it schedules all tests
+# in one run, so that each suite is collected once and starts its disposable servers once.
+WITH_EXTENDED = $(PARTS)$(filter test-extended,$(MAKECMDGOALS))
 QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds \
 	tests/adapters/sqlalchemy/deliveries/test_store.py tests/adapters/sqlalchemy/deliveries/test_failures.py \
 	tests/adapters/sqlalchemy/timers/test_timers.py tests/adapters/sqlalchemy/sagas/test_sagas.py
@@ -21,21 +30,24 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-all test-mysql check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs lock wheel clean
+.PHONY: help setup demo demo-console test test-extended test-all test-mysql check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
 
 setup: $(READY) $(GRPC_READY) ## Install the development environments, .venv and .venv-grpc
 
-demo: $(READY) ## Run the demo
-	$(BIN)/python -m examples.demo
+demo: $(DEMO_READY) ## Run the demo
+	PYTHONPATH=adapters build/demo/bin/python -m examples.demo
 
 demo-console: $(READY) ## Show the web console on SQLite with live traffic; PORT=8470
 	@$(BIN)/python -m examples.console_demo $(PORT)
 
-test: $(READY) $(GRPC_READY) ## Run the tests, except slow ones and those whose server is not running; PARTS=kafka, CORES=1, PHASE=serverless
-	$(SUITES)
+test: $(if $(WITH_EXTENDED),$(READY) $(GRPC_READY),$(TEST_READY)) ## Run the basic tests, except those whose server is not running; PARTS=kafka, CORES=1, PHASE=serverless
+	$(SUITES) $(if $(WITH_EXTENDED),,--only=basic)
+
+test-extended: $(READY) $(GRPC_READY) ## Run the tests that start interpreters, run the docs, build wheels or need .venv-grpc; same options
+	$(if $(filter test,$(MAKECMDGOALS)),@:,$(SUITES) --only=extended)
 
 test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests including slow ones, then test-mysql; PARTS=kafka
 	PRAGMATIC_DDD_SERVICES=required $(SUITES) --all
@@ -120,10 +132,14 @@ lock: $(LOCK_READY) ## Regenerate requirements/*.txt; LOCK=--upgrade upgrades th
 	$(COMPILE) pyproject.toml --extra all requirements/dev.in -o requirements/dev.txt
 	$(COMPILE) --resolution lowest-direct pyproject.toml --extra all requirements/test.in \
 		requirements/frameworks.in -o requirements/minimum.txt
+	$(COMPILE) pyproject.toml --extra all requirements/test.in requirements/frameworks.in \
+		-c requirements/dev.txt -o requirements/test.txt
 	$(COMPILE) pyproject.toml $(GRPC_EXTRAS) requirements/test.in -c requirements/dev.txt \
 		-o requirements/grpc.txt
 	$(COMPILE) pyproject.toml --extra app --extra kafka --extra mysql --extra postgresql \
 		requirements/peers.in -c requirements/dev.txt -o requirements/peers.txt
+	$(COMPILE) pyproject.toml --extra app requirements/demo.in -c requirements/dev.txt \
+		-o requirements/demo.txt
 	$(COMPILE) requirements/lock.in -o requirements/lock.txt
 
 wheel: $(READY) ## Build the wheel into build/dist
@@ -133,12 +149,25 @@ clean: ## Remove .venv, .venv-grpc, build/ and every cache
 	rm -rf .venv .venv-grpc build .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache .nox
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(READY): requirements/dev.txt pyproject.toml
+$(DEMO_READY): requirements/demo.txt
+	$(REQUIRE_PYTHON)
+	test -x build/demo/bin/python || $(PYTHON) -m venv build/demo
+	@echo 'Installing requirements/demo.txt into build/demo'
+	build/demo/bin/python $(INSTALL_LOCKED) requirements/demo.txt
+	@touch $@
+
+$(TEST_READY): requirements/test.txt pyproject.toml
 	$(REQUIRE_PYTHON)
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	@echo 'Installing requirements/dev.txt into .venv (this can take a few minutes)'
-	$(BIN)/python $(INSTALL_LOCKED) requirements/dev.txt
+	@echo 'Installing requirements/test.txt into .venv (this can take a minute)'
+	$(BIN)/python $(INSTALL_LOCKED) requirements/test.txt
 	$(BIN)/python -m pip install --quiet --no-deps --no-build-isolation -e .
+	@touch $@
+
+# Adds the linters, type checkers and documentation tools, which `make test` does not need.
+$(READY): $(TEST_READY) requirements/dev.txt
+	@echo 'Installing the rest of requirements/dev.txt into .venv (this can take a minute)'
+	$(BIN)/python $(INSTALL_LOCKED) requirements/dev.txt
 	@touch $@
 
 # RocketMQ's two clients share a package name, so the gRPC client needs a separate environment.

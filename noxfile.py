@@ -1,6 +1,7 @@
 """Tests each supported Python with the oldest and newest allowed dependencies.
 
-`make test` covers the locked versions.
+Each session runs both the basic and the extended tests. `make test test-extended` covers the locked
+versions.
 """
 
 import nox

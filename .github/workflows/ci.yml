@@ -17,6 +17,7 @@ concurrency:
 env:
   FORCE_COLOR: "1"
   PIP_DISABLE_PIP_VERSION_CHECK: "1"
+  PYTHON: python3 # the job's version, not the distribution's
 
 # Actions follow their major version tags.
 jobs:
@@ -47,7 +48,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
+      # Separate steps, so that each target has only the packages that it installs.
+      - run: make demo
       - run: make test
+      - run: make test-extended
 
   minimum:
     name: tests with the oldest packages
@@ -144,7 +148,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: make test
+      - run: make test test-extended
 
   wheel:
     runs-on: ubuntu-24.04
