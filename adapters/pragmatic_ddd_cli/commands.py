@@ -124,9 +124,13 @@ class Status(enum.StrEnum):
     DONE = "DONE"
 
 
+# Building the parser takes longer than most commands, and a test suite runs many in one process.
+_get_command = functools.cache(typer.main.get_command)
+
+
 def execute(arguments: Sequence[str]) -> int:
     """Run a command, report any error on one line, and return the exit code."""
-    command = typer.main.get_command(_cli)
+    command = _get_command(_cli)
     try:
         if arguments and arguments[0].startswith("-") and arguments[0] not in ("-h", "--help"):
             example = "as in `pragmatic-ddd status --app shop.app:app` (see --help)"

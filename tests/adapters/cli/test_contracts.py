@@ -1,7 +1,6 @@
 """``pragmatic-ddd events lock`` and ``events check``."""
 
 import enum
-import functools
 import json
 import sys
 import types
@@ -12,7 +11,6 @@ from pathlib import Path
 import attrs
 import pytest
 import sqlalchemy as sa
-import typer
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.broadcast import IntegrationEvent
@@ -26,9 +24,6 @@ from tests.adapters.cli.test_commands import cli
 __all__ = ["cli"]
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
-
-# Building the parser takes longer than running these commands.
-get_command = functools.cache(typer.main.get_command)
 
 FILE = Path("events.lock.json")
 Two = enum.StrEnum("Two", "CARD CASH")
@@ -94,8 +89,6 @@ class Code:
 
 @pytest.fixture
 def events(cli, monkeypatch):
-    monkeypatch.setattr(typer.main, "get_command", get_command)
-
     def run(code, words):
         monkeypatch.setitem(sys.modules, "shop", types.SimpleNamespace(app=code.app))
         return cli(f"events {words} --app shop:app")
