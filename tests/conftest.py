@@ -1,4 +1,4 @@
-"""Shared pytest hooks: the ``service`` and ``slow`` markers, and process-wide setup."""
+"""Shared pytest hooks: the ``service``, ``extended`` and ``slow`` markers, and process setup."""
 
 import functools
 import gc
@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests import servers
+from tests.extended import is_implicitly_extended, require_marker_for_interpreters
 from tests.redundant_variants import is_redundant
 
 _ROOT = Path(__file__).parent.parent
@@ -55,11 +56,13 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Let ``-k needs_kafka`` and ``-m needs_server`` select tests by their services."""
+    """Let ``-k needs_kafka`` and ``-m needs_server`` select tests, and add ``extended``."""
     services = [service for mark in item.iter_markers("service") for service in mark.args]
     item.extra_keyword_matches.update(f"needs_{service}" for service in services)
     if any(servers.is_server(service) for service in services):
         item.add_marker("needs_server")
+    if is_implicitly_extended(item):
+        item.add_marker(pytest.mark.extended)
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m deselects anything
@@ -113,6 +116,12 @@ def _start_hypothesis() -> None:
     def nothing(_: None) -> None: ...
 
     nothing()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item):
+    with require_marker_for_interpreters(item):
+        return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,10 +1,12 @@
 """Runs the tests as concurrent pytest processes without overloading the machine.
 
-    python -m tests.suites [--all] [--cores N] [--phase serverless|server] [PART ...]
+    python -m tests.suites [--all] [--cores N] [--phase serverless|server]
+                           [--only basic|extended] [PART ...]
 
 A part is the name of a folder in ``tests``, ``tests/adapters`` or ``tests/adapters/sqlalchemy``.
 The default is all tests.
 The phase "server" has the tests that declare a server, and "serverless" has all others.
+The group "extended" has the tests with that marker, and "basic" has all others.
 
 Each suite is a fixed set of folders, so its tests always run in the same order and its disposable
 servers start only once. Output goes to ``build/tests/[<phase>/]<suite>.log`` and is printed on
@@ -26,7 +28,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests import servers
+from tests import extended, servers
 from tests.script import ROOT
 
 # The load of a suite, in cores. Tests with real timeouts can fail on an overloaded machine.
@@ -56,6 +58,7 @@ _SUITES = {
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
 }
 _PHASES = {"serverless": "not needs_server", "server": "needs_server"}
+_GROUPS = {"basic": "not extended", "extended": "extended"}
 # PyMySQL parses the system's CA bundle for every connection, which takes 30 ms of CPU time. The
 # test servers do not need it, but downloads may: the wheel's tests and some slow tests download.
 WITHOUT_CA_BUNDLE = {"SSL_CERT_FILE": os.devnull}
@@ -104,6 +107,7 @@ def main() -> int:
     parser.add_argument("--all", action="store_true", help="include the tests marked slow")
     parser.add_argument("--cores", type=float, default=_cores(), help="how many cores to use")
     parser.add_argument("--phase", choices=_PHASES, help="only the tests without or with a server")
+    parser.add_argument("--only", choices=_GROUPS, help="only one group of tests")
     parser.add_argument("parts", nargs="*", metavar="PART", help="a folder of tests, such as kafka")
     arguments = parser.parse_args()
     known = _folders_by_part()
@@ -111,10 +115,13 @@ def main() -> int:
         parser.error(f"unknown part: {', '.join(unknown)}; choose from: {', '.join(sorted(known))}")
     logs = _log_folder(arguments.phase)
     logs.mkdir(parents=True, exist_ok=True)
-    suites = select_suites(arguments.parts, includes_slow=arguments.all, phase=arguments.phase)
+    suites = select_suites(
+        arguments.parts, includes_slow=arguments.all, phase=arguments.phase, group=arguments.only
+    )
     names = ", ".join(suite.name for suite in suites)
     print(f"Running {names}; logs are in {logs.relative_to(ROOT)}/", flush=True)
-    if arguments.phase != "serverless" and (missing := servers.unavailable()):
+    missing = [] if arguments.phase == "serverless" else servers.unavailable()
+    if missing := [service for service in missing if not service.endswith("-python")]:
         print(f"Not available (see `make services`): {', '.join(missing)}", flush=True)
     with contextlib.ExitStack() as stack:
         # The tests kill processes, never the machine, so SQLite need not wait for the disk.
@@ -151,7 +158,11 @@ def _folders_by_part() -> dict[str, str]:
 
 
 def select_suites(
-    parts: Sequence[str], *, includes_slow: bool = False, phase: str | None = None
+    parts: Sequence[str],
+    *,
+    includes_slow: bool = False,
+    phase: str | None = None,
+    group: str | None = None,
 ) -> list[Suite]:
     """Return the suites that run the given parts, or all tests if there are no parts."""
     known = _folders_by_part()
@@ -168,9 +179,12 @@ def select_suites(
             for folder in wanted
             if _is_within(folder, folders) and not _is_within(folder, left_out)
         ]
+        if group == "basic":
+            selection = [folder for folder in selection if not _is_within(folder, extended.FOLDERS)]
         if selection:
             selection += [f"--ignore={folder}" for folder in left_out]
-            suites.append(_suite(name, selection, includes_slow=includes_slow, phase=phase))
+            suite = _suite(name, selection, includes_slow=includes_slow, phase=phase, group=group)
+            suites.append(suite)
     return suites
 
 
@@ -178,11 +192,20 @@ def _is_within(folder: str, others: Collection[str]) -> bool:
     return any(Path(folder).is_relative_to(other) for other in others)
 
 
-def _suite(name: str, selection: Sequence[str], *, includes_slow: bool, phase: str | None) -> Suite:
+def _suite(
+    name: str,
+    selection: Sequence[str],
+    *,
+    includes_slow: bool,
+    phase: str | None,
+    group: str | None,
+) -> Suite:
     load, folders = _SUITES[name]
     markers = [] if includes_slow else ["not slow"]
     if phase:
         markers.append(_PHASES[phase])
+    if group:
+        markers.append(_GROUPS[group])
     options = ["-m", " and ".join(markers)] if markers else []
     variables = {} if includes_slow or "tests/wheel" in folders else WITHOUT_CA_BUNDLE
     python = str(servers.grpc_python()) if name == "rocketmq_grpc" else sys.executable
@@ -194,7 +217,8 @@ def _suite(name: str, selection: Sequence[str], *, includes_slow: bool, phase: s
         logs / f"{name}.log",
         load,
         variables,
-        may_be_empty=phase is not None,  # all of its tests may be in the other phase
+        # All of its tests may be in the other phase, and it need not have an extended test.
+        may_be_empty=phase is not None or group == "extended",
     )
 
 

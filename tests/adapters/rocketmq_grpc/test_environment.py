@@ -1,4 +1,4 @@
-"""The environment of these tests, which `make test` makes beside the one of all others."""
+"""The environment of these tests, which `make test-extended` installs into .venv-grpc."""
 
 from importlib.metadata import distributions
 
