@@ -1,6 +1,5 @@
 """A simulated external system that receives envelopes in the messenger contract tests."""
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
@@ -9,12 +8,12 @@ from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.ports import AggregateMessageEnvelope, IEventManager, ITopicResolver
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from tests.waiting import eventually
 
 Received = Callable[[str, int], list[AggregateMessageEnvelope]]
 ManagerAt = Callable[[ITopicResolver, OrjsonEventSerializer], IEventManager]
 
 _PATIENCE_SECONDS = 60.0
-_GLANCE_SECONDS = 0.02
 
 
 class TheirOrderPaid(IntegrationEvent, name="shop.order-paid", version=2):
@@ -40,10 +39,11 @@ def receivers(topics: Sequence[str], manager_at: ManagerAt) -> Iterator[Received
     came: dict[str, list[AggregateMessageEnvelope]] = {topic: [] for topic in topics}
 
     def received(topic: str, count: int) -> list[AggregateMessageEnvelope]:
-        deadline = time.monotonic() + _PATIENCE_SECONDS
-        while len(came[topic]) < count:
-            assert time.monotonic() < deadline, f"{len(came[topic])} of {count} came to {topic}"
-            time.sleep(_GLANCE_SECONDS)
+        eventually(
+            lambda: len(came[topic]) >= count,
+            lambda: f"{len(came[topic])} of {count} came to {topic}",
+            seconds=_PATIENCE_SECONDS,
+        )
         return list(came[topic])
 
     with ExitStack() as running:

@@ -16,9 +16,9 @@ from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_app import Application, enqueue
 from tests.acceptance.brokers.catalogue import broker
-from tests.acceptance.faults.children import wait_for
 from tests.adapters.sqlalchemy.durable.service import Echo
 from tests.adapters.sqlalchemy.durable.workflow import EVENTS, Begun, TimedOut, Trip
+from tests.waiting import wait_for
 
 _PATIENCE_SECONDS = 100
 _DELAYS = {"rocketmq": {"rocketmq.default-delay-level": 3}}  # ten seconds

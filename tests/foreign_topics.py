@@ -18,8 +18,8 @@ from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from pragmatic_ddd_rocketmq_remoting.routes import NameServers
 from tests import java_peer, servers
 from tests.acceptance.brokers.catalogue import broker
-from tests.acceptance.faults.children import wait_for
 from tests.java_peer import VALUES, Paid, Shipped, StockChanged
+from tests.waiting import wait_for
 
 _PATIENCE_SECONDS = 100
 

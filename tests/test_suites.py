@@ -16,10 +16,10 @@ from tests import servers
 from tests.script import ROOT, child_environment
 from tests.services import command_line
 from tests.services.port import Port
-from tests.services.process import holds
 from tests.services.redis import Redis
 from tests.services.service import Service, ServiceState
 from tests.suites import run, select_suites
+from tests.waiting import holds
 
 _RUN = """\
 import signal

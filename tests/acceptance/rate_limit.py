@@ -16,9 +16,9 @@ from pathlib import Path
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import RateLimit
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import Step, an_app
 from tests.databases import own_database
+from tests.waiting import eventually
 
 WORKERS = 3
 MIN_SHARE = 0.9

@@ -22,13 +22,13 @@ from sqlalchemy.pool import PoolProxiedConnection
 from pragmatic_ddd.application.outbox.config import EagerPoolConfig
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitsOfWork
-from tests.acceptance.faults.children import wait_for
 from tests.benchmarks.application import Application
 from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Contender, in_turn, percentile
 from tests.benchmarks.orders import Order
 from tests.benchmarks.publisher import NoPublisher
+from tests.waiting import wait_for
 
 _BLOCK = 20
 _SLEEP_SECONDS = 0.001

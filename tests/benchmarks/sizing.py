@@ -25,13 +25,13 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import durable_tables
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from tests.acceptance.faults.children import wait_for
 from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.table import show
 from tests.services.port import Port
 from tests.services.postgresql import PostgreSql
 from tests.services.service import Service
+from tests.waiting import wait_for
 
 _EVENT_NAME = "bench.order.noted"
 _NOTE = "x" * 176  # makes a payload of 400 bytes

@@ -16,7 +16,7 @@ import pytest
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.errors import EventPublishError
-from tests import servers
+from tests import servers, waiting
 from tests.compat.sample import SERIALIZER, Billed
 from tests.services import admin, remoting
 from tests.services.rocketmq import broker_port
@@ -25,11 +25,7 @@ from tests.services.rocketmq_messages import stored_messages
 _TIMEOUT_SECONDS = 90
 
 
-def wait_until(condition):
-    deadline = time.monotonic() + _TIMEOUT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"condition not met within {_TIMEOUT_SECONDS} s"
-        time.sleep(0.05)
+eventually = functools.partial(waiting.eventually, seconds=_TIMEOUT_SECONDS)
 
 
 class Broker(ExitStack):
@@ -263,4 +259,4 @@ def publish(manager, messages):
         return True
 
     for message in messages:
-        wait_until(functools.partial(is_confirmed, message))
+        eventually(functools.partial(is_confirmed, message))

@@ -13,7 +13,7 @@ import pragmatic_ddd
 import pragmatic_ddd_sqlalchemy as adapter
 from tests.compat import interfaces, public_api
 from tests.compat.application import ACCOUNTS, METADATA, Application
-from tests.compat.brokers import BROKERS, publish, wait_until
+from tests.compat.brokers import BROKERS, eventually, publish
 from tests.compat.database import dump, restored
 from tests.compat.sample import RELEASED, RELEASES, SERIALIZER, releases_since, wire_messages
 
@@ -66,7 +66,7 @@ def _messages(name):
 
     with BROKERS[name]() as broker:
         publish(broker.start(fail), wire_messages())
-        wait_until(lambda: len(broker.read(broker.dead_letters)) == 2)
+        eventually(lambda: len(broker.read(broker.dead_letters)) == 2)
         return {
             "events": broker.read(broker.topic),
             "dead_letters": broker.read(broker.dead_letters),

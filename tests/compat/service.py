@@ -9,7 +9,7 @@ from sqlalchemy import orm
 from pragmatic_ddd_app import Application
 from tests import servers
 from tests.compat.application import Account, bill
-from tests.compat.brokers import Redis, wait_until
+from tests.compat.brokers import Redis, eventually
 from tests.compat.sample import Billed
 
 
@@ -41,7 +41,7 @@ class Service(ExitStack):
 
     def run_until_handled(self, *event_ids: str):
         with self.app:
-            wait_until(lambda: all(set(event_ids) <= set(ids) for ids in self.handled.values()))
+            eventually(lambda: all(set(event_ids) <= set(ids) for ids in self.handled.values()))
 
     def _subscribe(self, name, inbox):
         @self.app.subscriber(name, inbox=inbox)
@@ -57,5 +57,5 @@ def purge(store, count):
         purged.append(store.purge(older_than=dt.timedelta(milliseconds=1)))
         return sum(purged) >= count
 
-    wait_until(is_done)
+    eventually(is_done)
     assert sum(purged) == count

@@ -13,7 +13,7 @@ from cloudevents.v1 import kafka as v1_kafka
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.events import attributes_of
-from tests.compat.brokers import Kafka, RabbitMq, publish, wait_until
+from tests.compat.brokers import Kafka, RabbitMq, eventually, publish
 from tests.compat.sample import SERIALIZER, billed, wire_messages
 
 TIME = dt.datetime(2020, 1, 2, 3, 4, 5, 250000, dt.UTC)
@@ -78,7 +78,7 @@ def test_sdk_events_are_consumed(broker):
     for message in [envelope(sdk_event(None, type="not.subscribed")), *messages]:
         broker.send(message)
 
-    wait_until(lambda: len(handled) >= len(messages))
+    eventually(lambda: len(handled) >= len(messages))
     assert handled == [EXPECTED] * len(messages)
     assert broker.read(broker.dead_letters) == []
 
@@ -90,7 +90,7 @@ def test_an_invalid_envelope_is_dead_lettered(broker):
     for body in bodies:
         broker.send({"headers": {}, "body": body})
 
-    wait_until(lambda: len(broker.read(broker.dead_letters)) >= 2)
+    eventually(lambda: len(broker.read(broker.dead_letters)) >= 2)
     assert [letter["body"] for letter in broker.read(broker.dead_letters)] == bodies
 
 
@@ -102,7 +102,7 @@ def test_a_group_with_several_queues_gets_sdk_events_in_order():
         for event_id in ids:
             message = rabbitmq.to_binary_event(sdk_event(id=event_id))
             broker.send({"headers": message.headers, "body": message.body.decode()})
-        wait_until(lambda: len(handled) >= len(ids))
+        eventually(lambda: len(handled) >= len(ids))
 
     assert [event.event_id for event in handled] == ids
 

@@ -1,7 +1,7 @@
 """Released and current services can share a topic, in both directions."""
 
 from pragmatic_ddd.application.event_origin import origin_of
-from tests.compat.brokers import publish, wait_until
+from tests.compat.brokers import eventually, publish
 from tests.compat.sample import RELEASES, released, wire_events, wire_messages
 
 
@@ -15,7 +15,7 @@ def test_released_messages_are_consumed(broker, broker_name):
                 broker.send(message)
 
     count = len(wire_events()) * len(RELEASES)
-    wait_until(lambda: len(handled) >= 2 * count)
+    eventually(lambda: len(handled) >= 2 * count)
     assert handled == wire_events() * 2 * len(RELEASES)
     assert [origin_of(event) for event in handled[:count]] == wire_messages() * len(RELEASES)
     assert [origin_of(each).headers.get("redriven") for each in handled[count:]] == ["true"] * count

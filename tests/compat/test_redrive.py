@@ -4,7 +4,7 @@ import pytest
 
 from pragmatic_ddd.application.inbox import arrival_of, once
 from pragmatic_ddd_local import InMemoryWatermarkInbox
-from tests.compat.brokers import RabbitMq, publish, wait_until
+from tests.compat.brokers import RabbitMq, eventually, publish
 from tests.compat.sample import ENCODING, billed, released
 
 
@@ -24,12 +24,12 @@ def test_a_redriven_dead_letter_is_handled_once(broker):
 
     events = [billed("a", version).placed_at(version, 0) for version in (1, 2, 2, 3)]
     publish(broker.start(consume), [ENCODING.encode(each, aggregate_type="a.b") for each in events])
-    wait_until(lambda: 3 in handled and len(broker.read(broker.dead_letters)) >= 2)
+    eventually(lambda: 3 in handled and len(broker.read(broker.dead_letters)) >= 2)
 
     failing.clear()
     broker.redrive(consume)
 
-    wait_until(lambda: delivered.count(2) >= 2)
+    eventually(lambda: delivered.count(2) >= 2)
     assert handled == [1, 3, 2]
 
 
@@ -45,6 +45,6 @@ def test_what_rabbitmq_dead_letters_is_a_redrive_unless_it_was_delayed(suffix, i
         broker.channel.queue_bind(queue, broker.topic, "expiring")
 
         broker.send({**released("0.1.0", "rabbitmq")["events"][1], "key": "expiring"})
-        wait_until(lambda: handled)
+        eventually(lambda: handled)
 
     assert arrival_of(handled[0], "billing").redriven is is_redriven

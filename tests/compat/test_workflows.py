@@ -7,7 +7,7 @@ import pytest
 from pragmatic_ddd_orjson.contracts.checker import ContractChecker
 from pragmatic_ddd_orjson.contracts.lock_file import parse_lock
 from pragmatic_ddd_sqlalchemy import durable_tables
-from tests.compat.brokers import wait_until
+from tests.compat.brokers import eventually
 from tests.compat.database import restored
 from tests.compat.sample import RELEASED, RELEASES, SERIALIZER, billed, released
 from tests.compat.workflow import Base, Workflow
@@ -30,7 +30,7 @@ def test_released_deliveries_timers_and_sagas_continue(database, release):
             recorder.cancel_scheduled_event("account", "paid", "reminder")
 
         with workflow.app as app:
-            wait_until(lambda: workflow.outcomes()["late"] != "open")
+            eventually(lambda: workflow.outcomes()["late"] != "open")
             workflow.publish(billed("paid", 1), billed("late", 3), billed("early", 1))
             assert workflow.handled == [billed("early", 1)]  # neither duplicated nor unblocked
             app.subscribers.named("ledger").replay(["late-1"])

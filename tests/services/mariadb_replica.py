@@ -11,8 +11,8 @@ from tests.services import program
 from tests.services.error import ServiceError
 from tests.services.mariadb import MariaDb, MariaDbForCdc
 from tests.services.port import HOST, Port
-from tests.services.process import holds
 from tests.services.service import Service
+from tests.waiting import holds
 
 _LIMIT = dt.timedelta(seconds=60)
 

@@ -13,8 +13,9 @@ from tests.services import program
 from tests.services.error import ServiceError
 from tests.services.port import HOST, Port
 from tests.services.postgresql import PostgreSql
-from tests.services.process import holds, run
+from tests.services.process import run
 from tests.services.service import Service
+from tests.waiting import holds
 
 _LIMIT = dt.timedelta(seconds=60)
 

@@ -4,16 +4,15 @@ import datetime as dt
 import os
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
 from tests.services.error import ServiceError
+from tests.waiting import holds
 
-_POLL_SECONDS = 0.02
 _FREEZE_LIMIT = dt.timedelta(seconds=30)
 
 
@@ -61,16 +60,6 @@ class Process:
     def has_ended(self, limit: dt.timedelta) -> bool:
         """Wait at most ``limit`` for the end of the process; returns whether it came."""
         return holds(lambda: not self.is_alive(), limit)
-
-
-def holds(condition: Callable[[], bool], limit: dt.timedelta) -> bool:
-    """Wait at most ``limit`` until the condition is true; returns whether it became so."""
-    end = time.monotonic() + limit.total_seconds()
-    while not condition():
-        if time.monotonic() > end:
-            return False
-        time.sleep(_POLL_SECONDS)
-    return True
 
 
 def freeze(pid: int) -> None:

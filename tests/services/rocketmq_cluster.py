@@ -14,7 +14,6 @@ from tests.services import remoting
 from tests.services.admin import MessageType, create_consumer_group, update_topic
 from tests.services.folder import TEMPORARY
 from tests.services.port import Port
-from tests.services.process import holds
 from tests.services.remoting import RemotingError, RequestCode
 from tests.services.rocketmq import (
     BROKER_SETTINGS,
@@ -27,6 +26,7 @@ from tests.services.rocketmq import (
 from tests.services.rocketmq_proxy import RocketMqProxy
 from tests.services.server import IServer
 from tests.services.service import Service
+from tests.waiting import holds
 
 QUEUES_PER_BROKER = 4
 

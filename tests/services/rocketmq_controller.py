@@ -11,11 +11,11 @@ from typing import Any
 from tests.services import remoting
 from tests.services.error import ServiceError
 from tests.services.port import Port
-from tests.services.process import holds
 from tests.services.remoting import RemotingError, RequestCode
 from tests.services.rocketmq import VERSION, RocketMqNameServer
 from tests.services.rocketmq_cluster import Cluster
 from tests.services.service import Service
+from tests.waiting import holds
 
 _BROKER_NAME = "broker-a"
 _LIMIT = dt.timedelta(minutes=2)

@@ -18,9 +18,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from tests.services import remoting
-from tests.services.process import holds
 from tests.services.remoting import RemotingError, RequestCode, ResponseCode
 from tests.services.rocketmq import broker_port
+from tests.waiting import holds
 
 _READER = "pragmatic-ddd-test-reader"
 _DISPATCH_LIMIT = dt.timedelta(seconds=30)

@@ -12,8 +12,9 @@ from pathlib import Path
 from tests.services.error import ServiceError
 from tests.services.folder import TEMPORARY, exclusive
 from tests.services.port import Port
-from tests.services.process import Process, freeze, holds, launch
+from tests.services.process import Process, freeze, launch
 from tests.services.server import IServer
+from tests.waiting import holds
 
 START_LIMIT = dt.timedelta(minutes=3)
 STOP_LIMIT = dt.timedelta(seconds=45)

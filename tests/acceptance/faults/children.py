@@ -7,7 +7,6 @@ import gc
 import os
 import signal
 import sys
-import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Self
 import attrs
 
 from tests.services.process import is_frozen
+from tests.waiting import wait_for
 
 
 @attrs.define(eq=False)
@@ -91,21 +91,6 @@ class Child:
             self.send(signal.SIGKILL)
             self.wait(5.0)
             raise
-
-
-def wait_for(condition: Callable[[], bool], timeout_seconds: float, what: str) -> None:
-    """Wait until a condition holds.
-
-    Raises:
-        TimeoutError: It did not in that time.
-    """
-    deadline = time.monotonic() + timeout_seconds
-    pause = 0.002
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {timeout_seconds:g} s for {what}")
-        time.sleep(pause)
-        pause = min(2 * pause, 0.02)
 
 
 def _redirect(log: Path) -> None:

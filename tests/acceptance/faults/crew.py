@@ -9,7 +9,8 @@ from typing import Self
 
 import attrs
 
-from tests.acceptance.faults.children import Child, wait_for
+from tests.acceptance.faults.children import Child
+from tests.waiting import wait_for
 
 _PATIENCE_SECONDS = 30.0
 

@@ -1,7 +1,6 @@
 """A small service for the tests of ``Application``."""
 
 import contextlib
-import time
 
 import pytest
 import sqlalchemy as sa
@@ -84,10 +83,3 @@ def database(driver, folder):
 def column(engine, statement):
     with engine.connect() as connection:
         return connection.exec_driver_sql(statement).scalars().all()
-
-
-def eventually(condition, seconds=20):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "the condition was not met in time"
-        time.sleep(0.01)

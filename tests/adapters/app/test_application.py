@@ -40,10 +40,10 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
-    eventually,
 )
 from tests.script import child_environment
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 
 @pytest.fixture

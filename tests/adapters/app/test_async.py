@@ -26,9 +26,9 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
-    eventually,
 )
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 _IS_OLD = sa.__version__ == "2.0.36"
 _SERVER_DRIVERS = ASYNC_DRIVERS[1:]

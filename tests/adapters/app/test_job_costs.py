@@ -7,7 +7,6 @@ import pytest
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd_app import enqueue
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
-from tests.adapters.app.shop import eventually
 from tests.adapters.app.test_jobs import Write, commit, writing_router
 from tests.adapters.sqlalchemy.durable.service import (
     PATIENCE,
@@ -21,6 +20,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.adapters.sqlalchemy.durable.workflow import Parcel
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser, PostgresqlParser
+from tests.waiting import eventually
 
 # For an event and for a job. At REPEATABLE READ, MySQL's default, an event needs a separate claim.
 _MAX_ROUND_TRIPS = {"postgresql": (7, 7), "mysql": (13, 12), "sqlite": (20, 19)}

@@ -15,7 +15,6 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_app import Job, MessageContext, Retry, Router, cancel_job, enqueue, record_event
 from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_pytest import OutboxTester
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     MILLISECOND,
@@ -29,6 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     rows,
 )
+from tests.waiting import eventually
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 

@@ -10,7 +10,8 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext, Router
 from tests import servers
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, database, eventually
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app, database
+from tests.waiting import eventually
 
 _UNUSED_BROKER = {"broker": "redis://127.0.0.1:1", "topic": "shop", "group": "billing"}
 

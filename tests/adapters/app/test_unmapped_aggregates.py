@@ -24,8 +24,9 @@ from pragmatic_ddd_app import (
     commands_in,
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyTransactionOperations
-from tests.adapters.app.shop import column, eventually
+from tests.adapters.app.shop import column
 from tests.databases import EVERY_DATABASE, own_database
+from tests.waiting import eventually
 
 
 class Noted(DomainEvent, name="tab.noted"):

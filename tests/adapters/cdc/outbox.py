@@ -18,7 +18,7 @@ from pragmatic_ddd_cdc import CdcConfig, CdcConnector, CdcError
 from pragmatic_ddd_kafka.messages import ReceivedRecord
 from pragmatic_ddd_kafka.topic_setup import create_topics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
-from tests.adapters.kafka.shop import a_config, wait_until
+from tests.adapters.kafka.shop import a_config, eventually
 from tests.services.disposable import disposable
 
 PAID, SHIPPED = "shop.order.paid", "shop.order.shipped"
@@ -87,7 +87,7 @@ class Outbox:
         options = TopicOptions(queues=PARTITIONS)
         create_topics(a_config(), [self.name, f"{self.name}.out"], options, None)
         self.cdc.create_topics(options)
-        wait_until(lambda: not any("missing topics" in one for one in self.problems()))
+        eventually(lambda: not any("missing topics" in one for one in self.problems()))
 
     def start(self):
         self.create_topics()
@@ -95,7 +95,7 @@ class Outbox:
         self.wait_until_ready()
 
     def wait_until_ready(self):
-        wait_until(lambda: self.cdc.status().is_ready, self.cdc.status, seconds=60)
+        eventually(lambda: self.cdc.status().is_ready, self.cdc.status, seconds=60)
 
     def problems(self):
         return [one.problem for one in self.cdc.status().problems]
@@ -109,7 +109,7 @@ class Outbox:
                 self.cdc.confirm()
             return not self.store.cdc.waiting_ids()
 
-        wait_until(is_confirmed, self.cdc.status, seconds=60)
+        eventually(is_confirmed, self.cdc.status, seconds=60)
 
     def wait_for_rejection(self, reason):
         def is_rejected():
@@ -119,7 +119,7 @@ class Outbox:
                 return reason in str(error)
             return False
 
-        wait_until(is_rejected, self.cdc.status, seconds=60)
+        eventually(is_rejected, self.cdc.status, seconds=60)
 
     def sql(self, *statements):
         with self.admin.connect().execution_options(no_parameters=True) as connection:

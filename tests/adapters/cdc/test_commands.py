@@ -14,7 +14,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests import servers
 from tests.adapters.cdc.outbox import a_message
 from tests.adapters.cli.test_commands import cli
-from tests.adapters.kafka.shop import wait_until
+from tests.adapters.kafka.shop import eventually
 from tests.databases import own_database
 
 __all__ = ["cli"]
@@ -85,7 +85,7 @@ def test_unconfirmed_events_are_shown_and_released_without_connect(cli, deploy, 
 def test_a_connector_is_applied_checked_and_removed(cli, deploy, outbox, driver, monkeypatch):
     def hide_the_need_for_a_reset(_):
         outbox.cdc._api.resume()
-        wait_until(lambda: app.cdc.status().is_ready, seconds=60)
+        eventually(lambda: app.cdc.status().is_ready, seconds=60)
 
     url = outbox.store.engine.url
     engine = outbox.store.engine
@@ -96,7 +96,7 @@ def test_a_connector_is_applied_checked_and_removed(cli, deploy, outbox, driver,
 
     cli("cdc apply").assert_error(1, "topics create")
     assert cli("topics create --partitions 5").code == 0
-    wait_until(lambda: "would be created" in cli("cdc apply --dry-run").out)
+    eventually(lambda: "would be created" in cli("cdc apply --dry-run").out)
     assert cli("cdc status").code == 1
     assert cli("cdc apply --json").json["action"] == "created"
     assert cli("cdc status --wait 2min --json").json["state"] == "RUNNING"
@@ -112,9 +112,9 @@ def test_a_connector_is_applied_checked_and_removed(cli, deploy, outbox, driver,
     risks = "max_slot_wal_keep_size", "sync_binlog"
     assert all(one["problem"].startswith(risks) for one in findings), findings
     outbox.add("1")
-    wait_until(app.cdc.confirm)
+    eventually(app.cdc.confirm)
     assert outbox.sent_ids() == ["1"]
 
     assert cli("cdc remove", typed="n\n").code == 1
     assert cli("cdc remove --yes --json").json["existed"]
-    wait_until(lambda: "does not exist" in cli("cdc remove").out)
+    eventually(lambda: "does not exist" in cli("cdc remove").out)

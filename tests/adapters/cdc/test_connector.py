@@ -29,7 +29,7 @@ from tests.adapters.cdc.outbox import (
     an_outbox,
     database_server,
 )
-from tests.adapters.kafka.shop import Topics, a_config, as_user, wait_until
+from tests.adapters.kafka.shop import Topics, a_config, as_user, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.service("kafka"), pytest.mark.timeout(600)]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"])
@@ -147,7 +147,7 @@ def test_apply_updates_and_resumes_and_remove_leaves_nothing(outbox):
         in_relay_mode.remove()
     outbox.store.cdc.release()
     assert in_relay_mode.remove()
-    wait_until(lambda: outbox.cdc.status().state == "MISSING")
+    eventually(lambda: outbox.cdc.status().state == "MISSING")
     assert not in_relay_mode.remove()
 
 
@@ -183,7 +183,7 @@ def test_an_interrupted_snapshot_loses_and_reorders_nothing(outbox):
     outbox.add(*ids)
     outbox.create_topics()
     outbox.cdc.apply()
-    wait_until(outbox.cdc._api.offset, seconds=60)
+    eventually(outbox.cdc._api.offset, seconds=60)
     outbox.stop()
     assert outbox.cdc._api.offset()["snapshot"]
     outbox.add("between")
@@ -224,9 +224,9 @@ def test_a_snapshot_with_an_old_slot_does_not_miss_a_commit_that_waits_for_a_sta
     writer = threading.Thread(target=commit)
     try:
         writer.start()
-        wait_until(lambda: outbox.sql("SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"))
+        eventually(lambda: outbox.sql("SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"))
         outbox.cdc._api.resume()
-        wait_until(is_past_the_commit, outbox.cdc.status, seconds=60)
+        eventually(is_past_the_commit, outbox.cdc.status, seconds=60)
     finally:
         outbox.sql(
             "ALTER SYSTEM RESET synchronous_standby_names",
@@ -247,7 +247,7 @@ def test_an_idle_outbox_releases_the_wal_of_other_tables(outbox):
     )
     query = f"SELECT confirmed_flush_lsn > '{end}' FROM pg_replication_slots WHERE active"
 
-    wait_until(lambda: outbox.sql(query) == [(True,)])
+    eventually(lambda: outbox.sql(query) == [(True,)])
     assert outbox.sql("SELECT pubinsert, pubupdate, pubdelete FROM pg_publication") == [
         (True, False, False)
     ]
@@ -264,7 +264,7 @@ def test_the_heartbeat_does_not_reach_another_slot_and_still_releases_the_wal(ou
             "CREATE TABLE other AS SELECT generate_series(1, 1000)", "SELECT pg_current_wal_lsn()"
         )
         query = f"SELECT confirmed_flush_lsn > '{end}' FROM pg_replication_slots WHERE active"
-        wait_until(lambda: outbox.cdc.confirm() == 0 and outbox.sql(query) == [(True,)])
+        eventually(lambda: outbox.cdc.confirm() == 0 and outbox.sql(query) == [(True,)])
         outbox.cdc = outbox.connector(settings=attrs.evolve(outbox.cdc.settings, read_back=False))
         outbox.add("1")
         outbox.confirm_all()
@@ -291,7 +291,7 @@ def test_rows_are_sent_after_the_loss_of_the_slot(outbox, loss):
         outbox.sql(f"SELECT pg_create_logical_replication_slot('{outbox.cdc.name}', 'pgoutput')")
     if loss == "deleted with its connector":
         outbox.connect("DELETE", "")
-        wait_until(lambda: outbox.cdc.status().state == "MISSING")
+        eventually(lambda: outbox.cdc.status().state == "MISSING")
         assert outbox.cdc.apply() == "created"
     else:
         outbox.connect("PUT", "/resume")
@@ -426,7 +426,7 @@ def test_apply_resets_an_offset_that_is_ahead_of_the_log(outbox):
     outbox.stop()
     move_offset(outbox, 2**50)
     outbox.connect("PUT", "/pause")  # a stopped connector is reset in any case
-    wait_until(lambda: outbox.cdc.status().state == "PAUSED")
+    eventually(lambda: outbox.cdc.status().state == "PAUSED")
 
     assert outbox.cdc.apply(dry_run=True) == "reset"
 
@@ -454,7 +454,7 @@ def test_apply_replaces_a_slot_that_exceeded_its_limit(outbox):
         outbox.sql("SELECT pg_logical_emit_message(true, 'x', ''), pg_switch_wal()", "CHECKPOINT")
         return "exceeded" in outbox.problems()[0]
 
-    wait_until(is_lost)
+    eventually(is_lost)
     outbox.sql("ALTER SYSTEM RESET max_slot_wal_keep_size", "SELECT pg_reload_conf()")
     assert outbox.cdc.apply() == "reset"
     outbox.confirm_all()
@@ -581,7 +581,7 @@ def test_rows_are_sent_across_a_rollover_and_a_purge_of_the_binlog(outbox, datab
     outbox.add("3")
     file = outbox.sql("FLUSH BINARY LOGS", "SHOW BINARY LOGS")[-1][0]
     purge = f"PURGE BINARY LOGS TO '{file}'", "SHOW BINARY LOGS"
-    wait_until(lambda: outbox.sql(*purge)[0][0] == file, seconds=120)
+    eventually(lambda: outbox.sql(*purge)[0][0] == file, seconds=120)
 
     outbox.connect("PUT", "/resume")
     if database == "mariadb":
@@ -620,7 +620,7 @@ def test_a_reset_replaces_a_lost_schema_history(outbox):
     admin = AdminClient({"bootstrap.servers": a_config().bootstrap_servers})
     for deletion in admin.delete_topics([f"cdc-history.{outbox.cdc.name}"]).values():
         deletion.result()
-    wait_until(lambda: any("cdc-history" in one for one in outbox.problems()))
+    eventually(lambda: any("cdc-history" in one for one in outbox.problems()))
     outbox.add("1")
 
     outbox.create_topics()
@@ -666,11 +666,11 @@ def test_a_reconnect_in_the_middle_of_a_transaction_loses_and_reorders_nothing(o
     outbox.reconnect_quickly()
     outbox.start()
     outbox.connect("PUT", "/pause")
-    wait_until(lambda: outbox.cdc.status().state == "PAUSED")
+    eventually(lambda: outbox.cdc.status().state == "PAUSED")
     ids = [str(number) for number in range(30_000)]  # more than Debezium and the socket buffer
     payload = json.dumps({"text": "x" * 1000}).encode()
     outbox.store.store([a_message(one, payload=payload) for one in ids])
-    wait_until(kill_blocked_reader)
+    eventually(kill_blocked_reader)
     outbox.add("last")
 
     outbox.connect("PUT", "/resume")
@@ -701,7 +701,7 @@ def test_a_stalled_task_is_restarted_after_a_failover(database, connect_url, tmp
         outbox.start()
         outbox.add("1")
         outbox.confirm_all()
-        wait_until(lambda: outbox.cdc._api.offset().get("server_id"))
+        eventually(lambda: outbox.cdc._api.offset().get("server_id"))
         server.kill()
         server.start()
         outbox.store.engine.dispose()

@@ -26,7 +26,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from tests import servers
 from tests.adapters.cdc.outbox import PAID, SHIPPED, a_message
-from tests.adapters.kafka.shop import Topics, a_config, as_user, unique, wait_until
+from tests.adapters.kafka.shop import Topics, a_config, as_user, eventually, unique
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.databases import EVERY_DATABASE, OutboxDatabase, outbox_database
 from tests.script import needs_fork, run_script
@@ -282,14 +282,14 @@ def test_read_on_the_topics_is_the_only_permission_and_its_lack_is_logged_once(
     stage.send("1")
     allow(AclOperation.READ, *stage.topics)
 
-    wait_until(lambda: stage.rounds() == [1])
+    eventually(lambda: stage.rounds() == [1])
 
 
 @on_one_server
 def test_the_offset_confirms_only_the_rows_of_an_unreadable_topic(stage, caplog):
     allow(AclOperation.READ, stage.topics[0])
     stage.restart(**as_user("restricted", "restricted", at=servers.kafka_sasl_bootstrap()))
-    wait_until(lambda: not stage.process.reader.denied_among(stage.topics[:1]))
+    eventually(lambda: not stage.process.reader.denied_among(stage.topics[:1]))
     stage.add("readable")
     stage.add("unreadable", event_type=SHIPPED)
 

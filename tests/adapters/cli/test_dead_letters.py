@@ -11,9 +11,9 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 from tests.adapters.cli.test_commands import cli
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.adapters.redis.conftest import client, group, topic
 from tests.adapters.redis.shop import server_address
+from tests.waiting import eventually
 
 __all__ = ["cli", "client", "group", "topic"]
 
@@ -57,7 +57,7 @@ def shop(tmp_path, topic, group, monkeypatch):
         for count, (key, sku) in enumerate([("a", "pot"), ("b", "pot"), ("c[red]", "cup")], 1):
             with app.session() as session, session.begin():
                 app.outbox.recorder(session).record("order", key, Paid(aggregate_id=key, sku=sku))
-            wait_until(lambda count=count: len(app.dead_letters.search()) == count)
+            eventually(lambda count=count: len(app.dead_letters.search()) == count)
         yield shop
     app.store.close()
     engine.dispose()
@@ -98,7 +98,7 @@ def test_redrive_changes_only_what_was_confirmed(cli, shop, group):
     result = cli("dead-letters redrive --error pot", typed="y\n")
 
     assert result.out == f"redrove 2 dead letters of group {group}\n"
-    wait_until(lambda: sorted(shop.packed) == ["a", "b"])
+    eventually(lambda: sorted(shop.packed) == ["a", "b"])
     assert listed(cli) == ["c"]
 
 
@@ -116,13 +116,13 @@ def test_an_unredrivable_dead_letter_is_reported_and_can_be_discarded(cli, shop,
     assert cli(f"dead-letters discard {junk}").code == 1  # not confirmed
     assert cli(f"dead-letters discard {junk} --yes --json").json["changed"] == 1
     assert listed(cli) == ["b", "c"]
-    wait_until(lambda: shop.packed == ["a"])
+    eventually(lambda: shop.packed == ["a"])
 
 
 def test_a_misspelt_group_and_a_partial_redrive_get_a_warning(cli, shop, group):
     with shop.app.session() as session, session.begin():
         shop.app.outbox.recorder(session).record("order", "a", Paid(aggregate_id="a", sku="cup"))
-    wait_until(lambda: len(shop.app.dead_letters.search()) == 4)
+    eventually(lambda: len(shop.app.dead_letters.search()) == 4)
 
     assert "leaves out 1 dead" in cli("dead-letters redrive --error pot --dry-run").err
     assert cli("dead-letters redrive --aggregate a --dry-run").err == ""

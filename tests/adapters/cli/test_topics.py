@@ -12,7 +12,7 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd_app import Application
 from tests import servers
 from tests.adapters.cli.test_commands import cli
-from tests.adapters.kafka.shop import unique, wait_until
+from tests.adapters.kafka.shop import eventually, unique
 from tests.services import remoting
 from tests.services.admin import create_topic
 from tests.services.port import Port
@@ -170,7 +170,7 @@ def test_a_topic_on_several_brokers_is_pinned_and_never_moved(shop, cli, tmp_pat
         assert shop.create()[shop.topic] == "failed"
         assert "the pin lists 2 queues on broker-b, which has 1" in shop.details[shop.topic]
         cluster.brokers["broker-b"].kill()
-        wait_until(lambda: cluster.live_brokers(shop.topic) == 1)
+        eventually(lambda: cluster.live_brokers(shop.topic) == 1)
         assert shop.create()[shop.topic] == "failed"
         assert "broker-b, which is not running" in shop.details[shop.topic]
 
@@ -202,7 +202,7 @@ def test_kafka_gets_its_topics_once(shop):
     assert shop.create("--replication 3") == dict.fromkeys(names, "failed")
     assert shop.create("--dry-run") == dict.fromkeys(names, "missing")
     assert shop.create("--partitions 2") == dict.fromkeys(names, "created")
-    wait_until(lambda: not [one for one in shop.app.diagnose() if "topic" in one.problem])
+    eventually(lambda: not [one for one in shop.app.diagnose() if "topic" in one.problem])
     assert shop.create("--partitions 3") == dict.fromkeys(names, "differs")
     assert shop.create() == dict.fromkeys(names, "exists")
 

@@ -9,10 +9,10 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_console import dead_letters, workers
 from tests.adapters.cli.test_dead_letters import Paid, shop
 from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.adapters.redis.conftest import client, group, topic
 from tests.adapters.redis.shop import server_address
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 __all__ = ["client", "group", "shop", "topic"]
 
@@ -39,7 +39,7 @@ def test_dead_letters_are_grouped_shown_redriven_and_discarded(shop, group, capl
 
     shop.shelves.add("pot")
     rest = visitor.submit(visitor.click(listing, "Redrive 2"))
-    wait_until(lambda: sorted(shop.packed) == ["a", "b"])
+    eventually(lambda: sorted(shop.packed) == ["a", "b"])
     done = visitor.submit(visitor.click(visitor.click(rest, "shop.order.paid"), "Discard"))
 
     assert "Redrove 2 dead letters." in rest.text
@@ -52,7 +52,7 @@ def test_dead_letters_are_grouped_shown_redriven_and_discarded(shop, group, capl
 def test_a_redrive_of_part_of_an_aggregate_gets_a_warning(shop):
     with shop.app.session() as session, session.begin():
         shop.app.outbox.recorder(session).record("order", "a", Paid(aggregate_id="a", sku="jug"))
-    wait_until(lambda: len(shop.app.dead_letters.search()) == 4)
+    eventually(lambda: len(shop.app.dead_letters.search()) == 4)
     visitor = visitor_of(shop.app)
     listing = visitor.get(CONSUMERS)
 

@@ -1,10 +1,11 @@
 """A small shop on Kafka: its events, how they are written, its event manager, and its topics."""
 
 import datetime as dt
+import functools
 import json
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import attrs
@@ -21,13 +22,12 @@ from pragmatic_ddd_kafka import KafkaConfig, KafkaEventManager
 from pragmatic_ddd_kafka.client import producer_properties
 from pragmatic_ddd_kafka.messages import OutgoingRecord
 from pragmatic_ddd_kafka.producer import KafkaProducer
-from tests import servers
+from tests import servers, waiting
 
 _PATIENCE_SECONDS = 20
 
 PATIENCE_SECONDS = 40.0
 
-_POLL_SECONDS = 0.02
 _REQUEST_SECONDS = 10.0
 
 
@@ -124,17 +124,7 @@ def a_stored_event(**changes: Any) -> OutboxMessage:  # noqa: ANN401
     return OutboxMessage(**{**fields, **changes})
 
 
-def wait_until(
-    is_so: Callable[[], object],
-    shown: Callable[[], object] = lambda: "",
-    *,
-    seconds: float = PATIENCE_SECONDS,
-) -> None:
-    """Wait for something that nobody tells; fail with what is shown in place of it."""
-    deadline = time.monotonic() + seconds
-    while not is_so():
-        assert time.monotonic() < deadline, f"not in time: {shown()}"
-        time.sleep(_POLL_SECONDS)
+eventually = functools.partial(waiting.eventually, seconds=PATIENCE_SECONDS)
 
 
 @attrs.frozen
@@ -152,9 +142,9 @@ class Topics:
         config = {name.replace("_", "."): value for name, value in settings.items()}
         new = [NewTopic(topic, partitions, 1, config=config) for topic in topics]
         # A client that met a broker without a controller waits for it too long: another one asks.
-        wait_until(lambda: _are_created(self._admin(), new))
+        eventually(lambda: _are_created(self._admin(), new))
         admin = self._admin()
-        wait_until(lambda: set(topics) <= set(admin.list_topics(timeout=10).topics))
+        eventually(lambda: set(topics) <= set(admin.list_topics(timeout=10).topics))
 
     def exist(self, topic: str) -> bool:
         """Say whether there is such a topic."""

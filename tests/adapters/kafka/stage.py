@@ -14,7 +14,7 @@ from tests.adapters.kafka.shop import (
     Topics,
     a_stored_event,
     an_event_manager,
-    wait_until,
+    eventually,
 )
 
 Before = Callable[[OrderPaid], object]
@@ -54,7 +54,7 @@ class Recorded:
 
     def wait_for(self, count: int) -> None:
         """Wait until so many different events have been handled."""
-        wait_until(
+        eventually(
             lambda: len({call[1:] for call in list(self.calls)}) >= count,
             lambda: f"{len(self.calls)} of {count} calls",
         )

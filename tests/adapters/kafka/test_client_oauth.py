@@ -15,9 +15,9 @@ from tests.adapters.kafka.shop import (
     ShopSerializer,
     Topics,
     a_config,
+    eventually,
     topics_of,
     unique,
-    wait_until,
 )
 
 OAUTH = {"security_protocol": "sasl_plaintext", "sasl_mechanism": "OAUTHBEARER"}
@@ -59,11 +59,11 @@ def test_every_client_logs_in_and_a_failed_refresh_is_logged_and_retried(gated, 
     events.register_subscriber("stock", OrderPaid, lambda event: handled.append(event.total))
     with events:
         events.publish(OrderPaid(aggregate_id="order-1", total=1))
-        wait_until(lambda: 1 in handled)
+        eventually(lambda: 1 in handled)
         outage.set()
-        wait_until(lambda: len(recovered) == 2)  # the producer and the consumer
+        eventually(lambda: len(recovered) == 2)  # the producer and the consumer
         events.publish(OrderPaid(aggregate_id="order-1", total=2))
-        wait_until(lambda: 2 in handled)
+        eventually(lambda: 2 in handled)
 
     assert "the token service is down" in caplog.text
 

@@ -5,7 +5,7 @@ import pytest
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka import KafkaConfig
-from tests.adapters.kafka.shop import an_event_manager, wait_until
+from tests.adapters.kafka.shop import an_event_manager, eventually
 
 LINES = (
     "sasl.oauthbearer.extensions=logicalCluster=a,identityPoolId=b",
@@ -34,6 +34,6 @@ def test_a_reserved_property_after_a_comma_is_rejected():
 @pytest.mark.parametrize("name", ["auto.commit.interval.ms", "reconnect.backoff.jitter.ms"])
 def test_a_property_without_effect_is_reported(name, caplog):
     with an_event_manager("unused", client_settings=("fetch.min.bytes=2", f"{name}=100")):
-        wait_until(lambda: name in caplog.text)
+        eventually(lambda: name in caplog.text)
 
     assert "fetch.min.bytes" not in caplog.text

@@ -13,10 +13,10 @@ from pragmatic_ddd_kafka import KafkaEventManager
 from tests.adapters.kafka.shop import (
     OrderPaid,
     an_event_manager,
+    eventually,
     headers,
     unique,
     values,
-    wait_until,
 )
 from tests.adapters.kafka.stage import Stage
 
@@ -30,7 +30,7 @@ def test_offsets_of_handled_records_are_committed(stage: Stage) -> None:
     stage.publish([f"order-{number}" for number in range(10)], range(10))
     stage.recorded.wait_for(100)
 
-    wait_until(lambda: stage.committed() == 100, stage.committed)
+    eventually(lambda: stage.committed() == 100, stage.committed)
 
     assert len(stage.recorded.calls) == 100
 
@@ -40,7 +40,7 @@ def test_commit_includes_the_leader_epoch(stage: Stage) -> None:
     stage.join()
     stage.publish(["order-1"], range(3))
 
-    wait_until(lambda: stage.committed() == 3, stage.committed)
+    eventually(lambda: stage.committed() == 3, stage.committed)
 
     (last,) = (each for each in stage.topics.read(stage.topic) if each.offset() == 2)
     place = TopicPartition(stage.topic, last.partition() or 0)
@@ -102,7 +102,7 @@ def test_event_is_kept_while_the_dead_letter_topic_is_missing(
 
     stage.join("a", refuse_the_first, consumer_group=group, max_attempts=1)
     stage.publish(["order-1"], range(2))
-    wait_until(lambda: "could not be dead-lettered" in caplog.text)
+    eventually(lambda: "could not be dead-lettered" in caplog.text)
     assert stage.recorded.calls == []
 
     stage.topics.create(f"{group}-dead-letter")
@@ -119,12 +119,12 @@ def test_dead_letter_can_be_dead_lettered_again(stage: Stage) -> None:
     stage.topics.create(f"{repair}-dead-letter")
     stage.join("a", refuse, max_attempts=1)
     stage.publish(["order-1"], range(1))
-    wait_until(lambda: len(stage.topics.read(letters)) == 1)
+    eventually(lambda: len(stage.topics.read(letters)) == 1)
 
     mending = an_event_manager(letters, consumer_group=repair, max_attempts=1)
     mending.register_subscriber("stock", OrderPaid, stage.recorded.by("repair", refuse))
     with mending:
-        wait_until(lambda: len(stage.topics.read(f"{repair}-dead-letter")) == 1)
+        eventually(lambda: len(stage.topics.read(f"{repair}-dead-letter")) == 1)
 
     (letter,) = stage.topics.read(f"{repair}-dead-letter")
     assert headers(letter)["dead_letter_topic"] == letters
@@ -155,7 +155,7 @@ def test_a_topic_that_does_not_exist_yet_is_found(
     manager.register_subscriber("stock", OrderPaid, stage.recorded.by("a"))
     stage.events = manager
     with manager:
-        wait_until(lambda: topic in caplog.text)
+        eventually(lambda: topic in caplog.text)
         stage.topics.create(topic)
         stage.publish(["order-1"], range(1))
         stage.recorded.wait_for(1)
@@ -168,7 +168,7 @@ def test_a_handler_may_shut_its_manager_down(stage: Stage) -> None:
     managers.append(stage.join("a", lambda _: managers[0].shutdown()))
     stage.publish(["order-1"], range(3))
 
-    wait_until(lambda: stage.committed() == 1)
+    eventually(lambda: stage.committed() == 1)
     assert len(stage.recorded.calls) == 1
 
 
@@ -189,12 +189,12 @@ def test_hung_handler_does_not_block_shutdown(
 
     assert "still running" in caplog.text
     other = stage.join("b")
-    wait_until(lambda: stage.recorded.numbers("b")["order-1"] == [0, 1])
+    eventually(lambda: stage.recorded.numbers("b")["order-1"] == [0, 1])
     go_on.set()
-    wait_until(lambda: stage.recorded.numbers("a")["order-1"] == [0])
+    eventually(lambda: stage.recorded.numbers("a")["order-1"] == [0])
     threads = f"Kafka consumer 1 of {stage.group}"
     other.shutdown()
-    wait_until(lambda: not any(threads in thread.name for thread in threading.enumerate()))
+    eventually(lambda: not any(threads in thread.name for thread in threading.enumerate()))
     assert stage.recorded.numbers("a")["order-1"] == [0]
     assert stage.committed() == 2
 
@@ -216,7 +216,7 @@ def test_clean_restarts_during_a_backoff_dead_letter_nothing(stage: Stage) -> No
     for _ in range(3):
         attempts.clear()
         with stage.join("a", fail):
-            wait_until(lambda: attempts)
+            eventually(lambda: attempts)
         assert attempts == [0]
 
     stage.join("b")
@@ -234,7 +234,7 @@ def test_group_can_start_at_the_latest_offset(stage: Stage) -> None:
         stage.publish(["order-1"], [7])
         return bool(stage.recorded.calls)
 
-    wait_until(is_heard)
+    eventually(is_heard)
     assert set(stage.recorded.numbers()["order-1"]) == {7}
 
 

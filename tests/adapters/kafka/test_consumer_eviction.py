@@ -16,7 +16,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd_kafka import KafkaEventManager
-from tests.adapters.kafka.shop import OrderPaid, Topics, an_event_manager, wait_until
+from tests.adapters.kafka.shop import OrderPaid, Topics, an_event_manager, eventually
 from tests.adapters.kafka.stage import Stage
 from tests.script import ROOT, child_environment
 from tests.services.process import freeze
@@ -73,7 +73,7 @@ class Member:
         return [(each[1], int(each[2])) for each in words if each[:1] == ["done"]]
 
     def wait_for(self, count: int) -> None:
-        wait_until(lambda: len(self.done()) >= count, lambda: self.lines[-10:])
+        eventually(lambda: len(self.done()) >= count, lambda: self.lines[-10:])
 
 
 @contextmanager
@@ -134,12 +134,12 @@ def test_uncommitted_events_of_a_killed_member_are_redelivered_in_order(
         stage.publish(AGGREGATES, range(20))
         member.wait_for(20)
         stage.join()
-        wait_until(lambda: stage.recorded.calls)
+        eventually(lambda: stage.recorded.calls)
 
         member.process.kill()
 
         everything = {(of, number) for of in AGGREGATES for number in range(20)}
-        wait_until(
+        eventually(
             lambda: {*member.done(), *ours(stage)} >= everything,
             lambda: len(stage.recorded.calls),
         )
@@ -158,16 +158,16 @@ def test_suspended_member_drops_its_buffered_records(stage: Stage, tmp_path: Pat
         stage.join()
         stage.publish(AGGREGATES, range(20, 30))
         everything = {(of, number) for of in AGGREGATES for number in range(30)}
-        wait_until(lambda: {*member.done(), *ours(stage)} >= everything)
+        eventually(lambda: {*member.done(), *ours(stage)} >= everything)
         handled = set(ours(stage))
         calls = member.done() + ours(stage)
         member.process.send_signal(signal.SIGCONT)
-        wait_until(lambda: "has lost" in "".join(member.lines), lambda: member.lines[-10:])
-        wait_until(lambda: "".join(member.lines[before:]).count("was assigned"))
+        eventually(lambda: "has lost" in "".join(member.lines), lambda: member.lines[-10:])
+        eventually(lambda: "".join(member.lines[before:]).count("was assigned"))
 
         stage.publish(AGGREGATES, range(30, 40))
         more = {(of, number) for of in AGGREGATES for number in range(30, 40)}
-        wait_until(lambda: {*member.done(), *ours(stage)} >= more)
+        eventually(lambda: {*member.done(), *ours(stage)} >= more)
         late = member.done()[before:]
     for of in AGGREGATES:
         assert list(dict.fromkeys(numbers_of(calls, of))) == list(range(30))
@@ -211,10 +211,10 @@ def test_backoff_blocks_no_other_partition_and_causes_no_rebalance(
             retry_backoff_cap=SESSION * 1.5,
         )
         stage.publish([failing, well], range(5))
-        wait_until(lambda: len(stage.recorded.numbers()[well]) == 5)
+        eventually(lambda: len(stage.recorded.numbers()[well]) == 5)
         assert stage.recorded.numbers()[failing] == []
         stage.publish([well], range(5, 10))
-        wait_until(lambda: len(stage.recorded.numbers()[well]) == 10)
+        eventually(lambda: len(stage.recorded.numbers()[well]) == 10)
         stage.recorded.wait_for(15)
 
     assert tries[1] - tries[0] >= 3

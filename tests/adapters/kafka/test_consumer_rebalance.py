@@ -9,7 +9,7 @@ from collections import deque
 
 import pytest
 
-from tests.adapters.kafka.shop import OrderPaid, wait_until
+from tests.adapters.kafka.shop import OrderPaid, eventually
 from tests.adapters.kafka.stage import Stage
 
 pytestmark = pytest.mark.service("kafka")
@@ -29,13 +29,13 @@ def test_clean_rebalances_repeat_nothing_and_log_no_warning(
         return handled_by == set(members)
 
     first = stage.join("a")
-    wait_until(lambda: is_shared_by("a"))
+    eventually(lambda: is_shared_by("a"))
     stage.join("b")
-    wait_until(lambda: is_shared_by("a", "b"))
+    eventually(lambda: is_shared_by("a", "b"))
     stage.join("c")
-    wait_until(lambda: is_shared_by("a", "b", "c"))
+    eventually(lambda: is_shared_by("a", "b", "c"))
     first.shutdown()
-    wait_until(lambda: is_shared_by("b", "c"))
+    eventually(lambda: is_shared_by("b", "c"))
 
     expected = list(range(next(numbers)))
     assert stage.recorded.numbers() == dict.fromkeys(aggregates, expected)
@@ -70,16 +70,16 @@ def test_partition_revoked_in_backoff_resumes_when_reassigned(stage: Stage) -> N
 
     stage.join("a", fail, retry_backoff_base=300 * SECOND, retry_backoff_cap=300 * SECOND)
     stage.publish(aggregates, [0])
-    wait_until(lambda: tried == set(aggregates))
+    eventually(lambda: tried == set(aggregates))
     other = stage.join("b")
-    wait_until(lambda: stage.recorded.members() == {"b"})
+    eventually(lambda: stage.recorded.members() == {"b"})
     moved = set(stage.recorded.numbers("b"))
     other.shutdown()
     is_mended.set()
 
     stage.publish(sorted(moved), [1])
 
-    wait_until(
+    eventually(
         lambda: set(stage.recorded.numbers("a")) == moved, lambda: (moved, stage.recorded.calls)
     )
     for of in moved:
@@ -106,16 +106,16 @@ def test_rebalance_waits_for_a_running_handler_until_its_timeout(
     stage.join("a", block, client_id="a")
     stage.members.callback(may_end.set)
     stage.publish([moving], range(2))
-    wait_until(has_begun.is_set)
+    eventually(has_begun.is_set)
 
     stage.join("b", client_id="b")
-    wait_until(lambda: "is giving up" in caplog.text)
+    eventually(lambda: "is giving up" in caplog.text)
     if is_in_time:
         may_end.set()
 
-    wait_until(lambda: 1 in stage.recorded.numbers("b")[moving])
+    eventually(lambda: 1 in stage.recorded.numbers("b")[moving])
     assert stage.recorded.numbers("b")[moving] == ([1] if is_in_time else [0, 1])
-    wait_until(lambda: ("while a handler was running" in caplog.text) is not is_in_time)
+    eventually(lambda: ("while a handler was running" in caplog.text) is not is_in_time)
 
 
 def test_members_of_one_process_handle_concurrently(stage: Stage) -> None:
@@ -135,7 +135,7 @@ def test_members_of_one_process_handle_concurrently(stage: Stage) -> None:
         _share(stage, aggregates, next(rounds))
         return len(set(by_thread.values())) == 3
 
-    wait_until(have_a_partition_each)
+    eventually(have_a_partition_each)
 
     _share(stage, aggregates, 900)
 
@@ -150,7 +150,7 @@ def test_restart_of_a_static_member_moves_no_partitions(
         leaving = stage.join("a", group_instance_id="a", session_timeout=20 * SECOND)
         stage.join("b", group_instance_id="b", session_timeout=20 * SECOND)
         rounds = iter(range(100))
-        wait_until(lambda: _share(stage, aggregates, next(rounds)) == {"a", "b"})
+        eventually(lambda: _share(stage, aggregates, next(rounds)) == {"a", "b"})
         of_b = {of for who, of, number in stage.recorded.calls[-3:] if who == "b"}
         leaving.shutdown()
         caplog.clear()
@@ -166,7 +166,7 @@ def _share(stage: Stage, aggregates: list[str], number: int) -> set[str]:
     """Publish one event of each aggregate, and return who handles them."""
     begun = len(stage.recorded.calls)
     stage.publish(aggregates, [number])
-    wait_until(lambda: len(stage.recorded.calls) >= begun + 3)
+    eventually(lambda: len(stage.recorded.calls) >= begun + 3)
     return {who for who, _, _ in stage.recorded.calls[begun:]}
 
 
@@ -178,10 +178,10 @@ def test_duplicate_instance_id_fences_the_older_member(
     stage.recorded.wait_for(1)
 
     stage.join("b", group_instance_id="same")
-    wait_until(lambda: "fatal client error" in caplog.text)
+    eventually(lambda: "fatal client error" in caplog.text)
     stage.publish(["order-1"], [1])
 
     stage.recorded.wait_for(2)
     assert "fenced" in caplog.text
-    wait_until(lambda: not fenced.check_health().is_live)
+    eventually(lambda: not fenced.check_health().is_live)
     assert stage.recorded.calls[-1][0] == "b"

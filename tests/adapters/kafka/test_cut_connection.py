@@ -15,9 +15,9 @@ from tests.adapters.kafka.shop import (
     Topics,
     a_stored_event,
     an_event_manager,
+    eventually,
     headers,
     unique,
-    wait_until,
 )
 
 pytestmark = pytest.mark.service("kafka")
@@ -83,7 +83,7 @@ def test_a_record_whose_acknowledgement_was_lost_is_stored_once(
     with ThreadPoolExecutor(1) as thread:
         with gated.gate.answering(at_most_bytes=0):
             sending = thread.submit(manager.publish_many, events(0))
-            wait_until(lambda: "brokers are down" in caplog.text, lambda: caplog.text)
+            eventually(lambda: "brokers are down" in caplog.text, lambda: caplog.text)
         answers = sending.result()
 
     assert {type(answer) for answer in answers} == {Receipt}
@@ -148,9 +148,9 @@ def test_consumer_skips_nothing_when_connections_are_cut(
             publish(manager, events(number))
         with gated.gate.answering(at_most_bytes=0):
             count = len(handled)
-        wait_until(lambda: len(set(handled)) == 20 * len(AGGREGATES), lambda: (count, len(handled)))
+        eventually(lambda: len(set(handled)) == 20 * len(AGGREGATES), lambda: (count, len(handled)))
 
-        wait_until(
+        eventually(
             lambda: sum(topics.committed(group, topic).values()) == len(topics.read(topic)),
             lambda: topics.committed(group, topic),
         )

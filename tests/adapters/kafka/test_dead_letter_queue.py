@@ -15,9 +15,9 @@ from tests.adapters.kafka.shop import (
     a_config,
     an_event_manager,
     as_user,
+    eventually,
     headers,
     unique,
-    wait_until,
 )
 from tests.adapters.kafka.test_broker_contract import KafkaUnderTest
 from tests.adapters.kafka.test_permissions import allow_topic
@@ -100,7 +100,7 @@ def test_a_repair_group_ignores_markers(topics, group):
     manager = an_event_manager(letters, consumer_group=repair)
     manager.register_subscriber("stock", OrderPaid, handled.append)
     with manager:
-        wait_until(lambda: len(handled) == 3)
+        eventually(lambda: len(handled) == 3)
 
     assert topics.read(f"{repair}-dead-letter") == []
     assert topics.committed(group, letters) == {}
@@ -121,10 +121,10 @@ def test_the_documented_permissions_are_sufficient(stage):
             return False
 
     allow_topic(stage, f"{stage.group}-dead-letter", AclOperation.READ)
-    wait_until(lambda: is_allowed(lambda: list(queue.read())))
+    eventually(lambda: is_allowed(lambda: list(queue.read())))
     allow_topic(stage, f"{stage.group}-dead-letter", AclOperation.WRITE)
     allow_topic(stage, stage.topic, AclOperation.WRITE)
-    wait_until(lambda: is_allowed(lambda: queue.redrive(ids_of(queue.read()), no_progress)))
+    eventually(lambda: is_allowed(lambda: queue.redrive(ids_of(queue.read()), no_progress)))
 
 
 @pytest.mark.slow

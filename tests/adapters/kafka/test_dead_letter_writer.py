@@ -6,7 +6,7 @@ import random
 import pytest
 from confluent_kafka import Producer
 
-from tests.adapters.kafka.shop import unique, wait_until
+from tests.adapters.kafka.shop import eventually, unique
 
 pytestmark = pytest.mark.service("kafka")
 
@@ -38,7 +38,7 @@ def test_records_at_the_size_limit_are_dead_lettered_whole(stage):
 
     stage.join()
 
-    wait_until(lambda: stage.committed() == 3, seconds=90)
+    eventually(lambda: stage.committed() == 3, seconds=90)
     found = {letter.value(): letter for letter in stage.topics.read(letters)}
     assert list(found) == values
     for letter in found.values():

@@ -7,7 +7,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from pragmatic_ddd_kafka.client import producer_properties
 from pragmatic_ddd_kafka.producer import ProducerConnection
-from tests.adapters.kafka.shop import a_config, unique, wait_until
+from tests.adapters.kafka.shop import a_config, eventually, unique
 
 NOBODY = "127.0.0.1:1"
 
@@ -39,11 +39,11 @@ def test_fatal_producer_error_is_logged_once_and_stops_the_client(
     if is_ended_first:
         connection.end()
     connection._client = FailedClient()  # type: ignore[assignment]
-    wait_until(lambda: connection.is_broken)
+    eventually(lambda: connection.is_broken)
     connection.end()
 
     # An exception that it ends with fails this test.
-    wait_until(lambda: name not in {thread.name for thread in threading.enumerate()})
+    eventually(lambda: name not in {thread.name for thread in threading.enumerate()})
     told = [record for record in caplog.records if "no id for you" in record.getMessage()]
     assert len(told) == 1
     assert not any(record.exc_info for record in caplog.records)

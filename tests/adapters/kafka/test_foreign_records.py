@@ -6,7 +6,7 @@ import pytest
 from confluent_kafka import Producer
 
 from pragmatic_ddd_kafka.messages import OutgoingRecord
-from tests.adapters.kafka.shop import OrderPaid, a_producer, a_stored_event, headers, wait_until
+from tests.adapters.kafka.shop import OrderPaid, a_producer, a_stored_event, eventually, headers
 from tests.adapters.kafka.stage import Stage
 
 pytestmark = pytest.mark.service("kafka")
@@ -135,6 +135,6 @@ def test_oversized_dead_letter_gets_a_shorter_error(
     stage.topic = topic
     stage.join("a", refuse_the_first, consumer_group=topic, max_attempts=1)
 
-    wait_until(lambda: len(stage.topics.read(letters)) == 1, lambda: caplog.text)
+    eventually(lambda: len(stage.topics.read(letters)) == 1, lambda: caplog.text)
     (letter,) = stage.topics.read(letters)
     assert len(headers(letter)["dead_letter_error"]) == 200

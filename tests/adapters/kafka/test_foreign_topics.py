@@ -11,8 +11,8 @@ from pragmatic_ddd_app import JavaFormat
 from pragmatic_ddd_kafka import KafkaConfig
 from pragmatic_ddd_kafka.topic_reader import open_reader
 from tests import servers
-from tests.acceptance.faults.children import wait_for
 from tests.foreign_topics import Billed, ForeignTopicTests
+from tests.waiting import wait_for
 
 _PATIENCE_SECONDS = 100
 

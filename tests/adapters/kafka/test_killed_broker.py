@@ -13,9 +13,9 @@ from tests.adapters.kafka.shop import (
     Topics,
     a_stored_event,
     an_event_manager,
+    eventually,
     headers,
     unique,
-    wait_until,
 )
 from tests.databases import outbox_database, sqlite_engine
 from tests.services.service import Service
@@ -74,9 +74,9 @@ def test_every_event_arrives_in_order_though_the_broker_is_killed(
         killing.join()
         publish()  # nobody is there
         own_broker.start()
-        wait_until(is_all_sent, store.backlog)
+        eventually(is_all_sent, store.backlog)
         ids = {message.message_id for message in messages}
-        wait_until(lambda: len(set(handled)) == len(ids), lambda: len(set(handled)))
+        eventually(lambda: len(set(handled)) == len(ids), lambda: len(set(handled)))
 
     arrived = [headers(message)["ce_id"] for message in topics.read(topic)]
     assert set(arrived) == ids

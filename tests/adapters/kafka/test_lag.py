@@ -14,7 +14,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing fro
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.consumer import ConsumerLag
 from tests import servers
-from tests.adapters.kafka.shop import an_event_manager, as_user, unique, wait_until
+from tests.adapters.kafka.shop import an_event_manager, as_user, eventually, unique
 from tests.adapters.kafka.stage import Stage
 from tests.adapters.kafka.test_permissions import allow, allow_topic
 
@@ -69,7 +69,7 @@ def test_transaction_marker_is_not_lag(stage: Stage) -> None:
     producer.begin_transaction()
     producer.produce(stage.topic, b"{}", partition=0)
     producer.commit_transaction(60)
-    wait_until(lambda: lag(stage).messages == 2)  # the record and its marker
+    eventually(lambda: lag(stage).messages == 2)  # the record and its marker
 
     commit(stage, {0: 1})
 
@@ -93,9 +93,9 @@ def test_describe_permissions_give_the_count_without_the_age(stage: Stage) -> No
             return str(error)
 
     allow_topic(stage, stage.topic, AclOperation.DESCRIBE)
-    wait_until(lambda: "Group authorization failed" in str(outcome()), outcome)
+    eventually(lambda: "Group authorization failed" in str(outcome()), outcome)
     allow(stage, ResourceType.GROUP, stage.group, AclOperation.DESCRIBE)
-    wait_until(lambda: outcome() == ConsumerLag(topic=stage.topic, messages=1), outcome)
+    eventually(lambda: outcome() == ConsumerLag(topic=stage.topic, messages=1), outcome)
 
 
 def test_failed_login_is_an_error_without_the_password(stage: Stage) -> None:

@@ -21,7 +21,7 @@ from tests.adapters.kafka.shop import (
     a_stored_event,
     an_event_manager,
     as_user,
-    wait_until,
+    eventually,
 )
 from tests.adapters.kafka.stage import Stage
 
@@ -77,13 +77,13 @@ def test_publishing_fails_until_write_is_granted_on_the_topic(
             return error
         return None
 
-    wait_until(lambda: type(error()) is EventPublishError, error)
+    eventually(lambda: type(error()) is EventPublishError, error)
     refused = error()
     assert "TOPIC_AUTHORIZATION_FAILED" in str(refused)
     assert stage.topics.read(stage.topic) == []
 
     allow_topic(stage, stage.topic, AclOperation.WRITE, AclOperation.DESCRIBE)
-    wait_until(lambda: error() is None, error)
+    eventually(lambda: error() is None, error)
 
 
 def test_consumer_starts_when_permissions_are_granted(
@@ -97,13 +97,13 @@ def test_consumer_starts_when_permissions_are_granted(
     manager.register_subscriber("stock", OrderPaid, stage.recorded.by("a"))
     stage.publish(["order-1"], range(3))
     with manager:
-        wait_until(lambda: "AUTHORIZATION_FAILED" in caplog.text)
+        eventually(lambda: "AUTHORIZATION_FAILED" in caplog.text)
         allow_topic(stage, stage.topic, AclOperation.READ, AclOperation.DESCRIBE)
-        wait_until(lambda: "GROUP_AUTHORIZATION_FAILED" in caplog.text)
+        eventually(lambda: "GROUP_AUTHORIZATION_FAILED" in caplog.text)
         allow(stage, ResourceType.GROUP, stage.group, AclOperation.READ)
 
         stage.recorded.wait_for(3)
-        wait_until(lambda: stage.committed() == 3)
+        eventually(lambda: stage.committed() == 3)
     assert stage.recorded.numbers()["order-1"] == [0, 1, 2]
 
 
@@ -121,7 +121,7 @@ def test_dead_letter_waits_for_write_permission(
     stage.publish(["order-1"], range(2))
     letters = f"{stage.group}-dead-letter"
     with manager:
-        wait_until(lambda: "could not be dead-lettered" in caplog.text)
+        eventually(lambda: "could not be dead-lettered" in caplog.text)
         assert stage.recorded.calls == []
 
         allow_topic(stage, letters, AclOperation.WRITE, AclOperation.DESCRIBE)
@@ -145,7 +145,7 @@ def test_failed_login_is_reported_without_the_password(
     manager.register_subscriber("stock", OrderPaid, print)
 
     with manager:
-        wait_until(lambda: "Kafka consumer 1" in caplog.text and "_AUTHENTICATION" in caplog.text)
+        eventually(lambda: "Kafka consumer 1" in caplog.text and "_AUTHENTICATION" in caplog.text)
         with pytest.raises(BrokerUnavailableError, match="_AUTHENTICATION") as caught:
             manager.publish_stored(a_stored_event())
 

@@ -23,10 +23,10 @@ from tests.adapters.kafka.shop import (
     a_producer,
     a_record,
     as_user,
+    eventually,
     headers,
     unique,
     values,
-    wait_until,
 )
 
 pytestmark = pytest.mark.service("kafka")
@@ -155,7 +155,7 @@ def test_missing_topic_is_rejected_until_it_is_created(
     def is_sent() -> bool:
         return kinds(producer.send_many([a_record(topic)])) == {"RecordLocation": 1}
 
-    wait_until(is_sent)
+    eventually(is_sent)
 
 
 def test_rejected_record_does_not_fail_the_others(
@@ -253,7 +253,7 @@ def test_closed_producer_releases_its_resources(topic: str) -> None:
         producer.send(a_record(topic))
         producer.close(within=SECOND)
 
-    wait_until(lambda: set(threading.enumerate()) <= before, threading.enumerate)
+    eventually(lambda: set(threading.enumerate()) <= before, threading.enumerate)
 
 
 def test_nothing_is_sent_before_start_or_after_close(topic: str, topics: Topics) -> None:
@@ -276,7 +276,7 @@ def test_close_waits_for_a_running_send() -> None:
     answers: list[RecordLocation | SendError] = []
     call = threading.Thread(target=lambda: answers.extend(producer.send_many(records("t", 3))))
     call.start()
-    wait_until(lambda: producer._in_flight)
+    eventually(lambda: producer._in_flight)
 
     producer.close(within=longest_send(SECOND))
 
@@ -290,7 +290,7 @@ def test_immediate_close_fails_records_in_flight() -> None:
     answers: list[RecordLocation | SendError] = []
     call = threading.Thread(target=lambda: answers.extend(producer.send_many(records("t", 3))))
     call.start()
-    wait_until(lambda: producer._in_flight)
+    eventually(lambda: producer._in_flight)
 
     producer.close(within=dt.timedelta())
 

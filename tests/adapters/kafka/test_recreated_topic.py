@@ -6,7 +6,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pragmatic_ddd.ports import Receipt
-from tests.adapters.kafka.shop import OrderPaid, a_stored_event, an_event_manager, wait_until
+from tests.adapters.kafka.shop import OrderPaid, a_stored_event, an_event_manager, eventually
 from tests.adapters.kafka.stage import Stage
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(120)]
@@ -18,7 +18,7 @@ def delete(stage: Stage) -> None:
     admin = AdminClient({"bootstrap.servers": stage.topics.servers})
     for deleted in admin.delete_topics([stage.topic]).values():
         deleted.result()
-    wait_until(lambda: not stage.topics.exist(stage.topic))
+    eventually(lambda: not stage.topics.exist(stage.topic))
 
 
 def test_consuming_continues_after_a_topic_is_recreated(
@@ -38,7 +38,7 @@ def test_consuming_continues_after_a_topic_is_recreated(
     with events:
         stage.publish(["order-1"], range(5))
         stage.recorded.wait_for(5)
-        wait_until(lambda: stage.committed() == 5)
+        eventually(lambda: stage.committed() == 5)
 
         delete(stage)
         assert isinstance(events.publish_many([a_stored_event()])[0], Exception)
@@ -48,13 +48,13 @@ def test_consuming_continues_after_a_topic_is_recreated(
             message = a_stored_event(payload=b'{"aggregate_id": "order-1", "total": 10}')
             return isinstance(events.publish_many([message])[0], Receipt)
 
-        wait_until(is_sent)
+        eventually(is_sent)
         stage.publish(["order-1"], range(11, 13))
 
-        wait_until(
+        eventually(
             lambda: stage.recorded.numbers()["order-1"][5:] == [10, 11, 12],
             lambda: (stage.recorded.calls, caplog.text),
         )
         begun = time.monotonic()
-        wait_until(lambda: stage.committed() == 3, stage.committed)
+        eventually(lambda: stage.committed() == 3, stage.committed)
         assert time.monotonic() - begun < 10

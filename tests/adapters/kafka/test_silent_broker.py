@@ -19,9 +19,9 @@ from tests.adapters.kafka.shop import (
     Topics,
     a_stored_event,
     an_event_manager,
+    eventually,
     headers,
     unique,
-    wait_until,
 )
 from tests.databases import outbox_database, sqlite_engine
 from tests.services.service import Service
@@ -41,7 +41,7 @@ def topics(own_broker: Service) -> Topics:
 @pytest.fixture
 def manager(own_broker: Service, topic: str) -> Iterator[KafkaEventManager]:
     with an_event_manager(topic, bootstrap_servers=own_broker.url, send_timeout=TIMEOUT) as manager:
-        wait_until(lambda: is_sent(manager, a_stored_event(aggregate_id="warm-up")))
+        eventually(lambda: is_sent(manager, a_stored_event(aggregate_id="warm-up")))
         yield manager
 
 
@@ -146,7 +146,7 @@ def test_records_still_queued_when_a_call_ends_are_never_sent(
         assert time.monotonic() - begun <= other.longest_call.total_seconds() + TOLERANCE_SECONDS
         assert {type(answer) for answer in answers} <= set(NO_RECEIPT)
         own_broker.start()
-        wait_until(lambda: is_sent(other, a_stored_event(aggregate_id="last")))
+        eventually(lambda: is_sent(other, a_stored_event(aggregate_id="last")))
 
     subjects = {headers(message)["ce_subject"] for message in topics.read(topic)}
     assert subjects == {"warm-up", "last"}
@@ -163,7 +163,7 @@ def test_shutdown_during_a_hung_send_is_bounded(
     assert producer is not None
     with own_broker.frozen(), ThreadPoolExecutor(1) as thread:
         sending = thread.submit(send)
-        wait_until(lambda: producer._in_flight)
+        eventually(lambda: producer._in_flight)
         begun = time.monotonic()
         manager.shutdown()
         assert time.monotonic() - begun < 10
@@ -190,8 +190,8 @@ def test_a_shutdown_of_many_consumers_is_as_short_as_that_of_one(
     handled: list[str] = []
     manager.register_subscriber("stock", OrderPaid, lambda event: handled.append(event.event_id))
     with manager:
-        wait_until(lambda: is_sent(manager, a_stored_event()))
-        wait_until(lambda: handled)
+        eventually(lambda: is_sent(manager, a_stored_event()))
+        eventually(lambda: handled)
         with own_broker.frozen():
             begun = time.monotonic()
             manager.shutdown()

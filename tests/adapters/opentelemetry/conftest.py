@@ -12,7 +12,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from tests import servers
-from tests.adapters.app.shop import FAST_RETRIES, database, eventually
+from tests.adapters.app.shop import FAST_RETRIES, database
+from tests.waiting import eventually
 
 
 class Traces:

@@ -22,7 +22,8 @@ from pragmatic_ddd_opentelemetry import Tracing
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests import servers
 from tests.acceptance.brokers import catalogue
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, eventually
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column
+from tests.waiting import eventually
 
 _SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped))
 _SECRET = "hunter2"

@@ -15,11 +15,12 @@ from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, TimerKind
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import outbox_message
-from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, eventually
+from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database
 from tests.benchmarks.publisher import NoPublisher
 from tests.databases import EVERY_DATABASE, OutboxDatabase
 from tests.script import needs_fork, run_script
 from tests.unit.application.outbox.builders import a_claim
+from tests.waiting import eventually
 
 _MINUTE = dt.timedelta(minutes=1)
 

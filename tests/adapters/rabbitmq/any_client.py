@@ -9,7 +9,7 @@ import attrs
 
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
 from tests import servers
-from tests.adapters.rabbitmq.waiting import wait_until
+from tests.waiting import eventually
 
 
 @attrs.frozen
@@ -101,7 +101,7 @@ class AnyClient:
 
     def requeue(self, queue: str, count: int) -> None:
         """Receive all ``count`` messages of a queue, then close the channel to requeue them."""
-        wait_until(lambda: self.ready(queue) == count, lambda: self.ready(queue))
+        eventually(lambda: self.ready(queue) == count, lambda: self.ready(queue))
         with self._channel() as channel:
             taken: list[object] = []
             channel.basic_qos(0, count, a_global=False)

@@ -34,9 +34,9 @@ from tests.adapters.rabbitmq.test_redeliveries import (
     dead_letters,
     fill_queue,
 )
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.services.disposable import disposable
 from tests.services.service import Service
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.service("rabbitmq"), pytest.mark.timeout(300)]
 
@@ -150,14 +150,14 @@ def test_a_killed_broker_loses_no_confirmed_event(
     save_topology(own_broker)
     thread = threading.Thread(target=publish)
     thread.start()
-    wait_until(lambda: len(confirmed) > 400)
+    eventually(lambda: len(confirmed) > 400)
     own_broker.kill()
     thread.join(30)
     stop.set()
     assert isinstance(fails_in_time(publisher, a_stored_event()), BrokerUnavailableError)
 
     own_broker.start()
-    wait_until(
+    eventually(
         lambda: is_published(publisher, a_stored_event()),
         lambda: publisher.publish_many([a_stored_event()]),
     )
@@ -188,7 +188,7 @@ def test_a_frozen_broker_causes_a_timeout_and_no_duplicates(
     assert kinds == [EventUnconfirmedError, BrokerUnavailableError, BrokerUnavailableError]
 
     for message in messages:
-        wait_until(lambda message=message: is_published(publisher, message), within=90)  # type: ignore[misc]
+        eventually(lambda message=message: is_published(publisher, message), seconds=90)  # type: ignore[misc]
 
     assert ids(own_space)[1:] == [message.message_id for message in messages]
 
@@ -230,7 +230,7 @@ def test_a_memory_or_disk_alarm_blocks_publishing_without_duplicates(
     assert all("has blocked publishing" in reason for reason in reasons)
 
     for message in (first, second):
-        wait_until(lambda message=message: is_published(publisher, message), within=90)  # type: ignore[misc]
+        eventually(lambda message=message: is_published(publisher, message), seconds=90)  # type: ignore[misc]
 
     assert ids(own_space)[1:] == [first.message_id, second.message_id]
 
@@ -279,11 +279,11 @@ def test_consuming_resumes_in_order_after_the_broker_was_frozen(
             publisher.publish_stored(stored(an_order_paid(number)))
         with own_broker.frozen():
             gate.set()
-            wait_until(lambda: bool(handled))
+            eventually(lambda: bool(handled))
             if heartbeat_seconds == 1:
-                wait_until(lambda: "has been silent" in caplog.text)
+                eventually(lambda: "has been silent" in caplog.text)
         publisher.publish_stored(stored(an_order_paid(20)))
-        wait_until(lambda: 20 in handled, lambda: handled, within=60)
+        eventually(lambda: 20 in handled, lambda: handled, seconds=60)
 
     assert list(dict.fromkeys(handled)) == list(range(21))
 
@@ -304,7 +304,7 @@ def test_without_the_configure_permission_requeued_events_are_handled_with_a_war
     consumer = a_consumer(own_space, handled.append, url=url, topology=TopologyMode.TRUST)
 
     with consumer:
-        wait_until(lambda: len(handled) == 2)
+        eventually(lambda: len(handled) == 2)
 
     assert dead_letters(own_space) == []
     (warning,) = caplog.messages
@@ -326,15 +326,15 @@ def test_consuming_resumes_after_a_broker_restart(
         for number in range(50):
             publisher.publish_stored(stored(an_order_paid(number)))
         queues = own_space.group, f"{own_space.group}-dead-letter"
-        wait_until(lambda: are_written_down(own_broker, *queues))
+        eventually(lambda: are_written_down(own_broker, *queues))
         save_topology(own_broker)
         own_broker.kill()
         own_broker.start()
         for number in range(50, 60):
             message = stored(an_order_paid(number))
-            wait_until(lambda message=message: is_published(publisher, message), within=90)  # type: ignore[misc]
+            eventually(lambda message=message: is_published(publisher, message), seconds=90)  # type: ignore[misc]
 
-        wait_until(lambda: 59 in handled, lambda: handled, within=40)
+        eventually(lambda: 59 in handled, lambda: handled, seconds=40)
     assert list(dict.fromkeys(handled)) == list(range(60))
     own_space.client.reconnect()
 
@@ -352,7 +352,7 @@ def test_a_leaderless_queue_resumes_after_an_election(
     queues = own_space.group, f"{own_space.group}-dead-letter"
     first, second = (stored(an_order_paid(number)) for number in (1, 2))
     with consumer:
-        wait_until(lambda: are_written_down(own_broker, *queues))
+        eventually(lambda: are_written_down(own_broker, *queues))
         save_topology(own_broker)
         own_broker.kill()
         for file in _files_of_names(own_broker):
@@ -363,7 +363,7 @@ def test_a_leaderless_queue_resumes_after_an_election(
         for queue in queues:
             _control(own_broker, "eval", f"ra:trigger_election({{'%2F_{queue}', node()}}).")
         for message in (first, second):
-            wait_until(lambda message=message: is_published(publisher, message), within=90)  # type: ignore[misc]
-        wait_until(lambda: 2 in handled, lambda: handled, within=40)
+            eventually(lambda message=message: is_published(publisher, message), seconds=90)  # type: ignore[misc]
+        eventually(lambda: 2 in handled, lambda: handled, seconds=40)
     assert list(dict.fromkeys(handled)) == [1, 2]
     own_space.client.reconnect()

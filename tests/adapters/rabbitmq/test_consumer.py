@@ -24,8 +24,8 @@ from tests.adapters.rabbitmq.shop import (
     stored,
 )
 from tests.adapters.rabbitmq.space import Space
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -106,11 +106,11 @@ def test_a_retry_blocks_only_its_aggregate(members: ExitStack, space: Space) -> 
     for number in (1, 2, 3):
         publish(events, number, of="order-1")
         publish(events, number, of="order-2")
-    wait_until(lambda: warehouse.numbers("order-2") == [1, 2, 3], lambda: warehouse.begun)
-    wait_until(lambda: len(warehouse.tries("order-1")) > 2, lambda: warehouse.begun)
+    eventually(lambda: warehouse.numbers("order-2") == [1, 2, 3], lambda: warehouse.begun)
+    eventually(lambda: len(warehouse.tries("order-1")) > 2, lambda: warehouse.begun)
     warehouse.failing.clear()
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1, 2, 3], lambda: warehouse.done)
+    eventually(lambda: warehouse.numbers("order-1") == [1, 2, 3], lambda: warehouse.done)
     tries = warehouse.tries("order-1")
     assert tries == [1] * (len(tries) - 2) + [2, 3]
     assert not warehouse.overlaps
@@ -124,7 +124,7 @@ def test_a_retrying_aggregate_that_fills_the_prefetch_window_keeps_its_order(
 
     publish(events, *range(1, 6))
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1, 2, 3, 4, 5], lambda: warehouse.done)
+    eventually(lambda: warehouse.numbers("order-1") == [1, 2, 3, 4, 5], lambda: warehouse.done)
     assert warehouse.tries("order-1") == [1, 1, 1, 2, 3, 4, 5]
 
 
@@ -138,7 +138,7 @@ def test_a_dead_letter_records_its_cause_and_origin(
     with caplog.at_level(logging.WARNING):
         events.publish_stored(message)
         publish(events, 2)
-        wait_until(lambda: warehouse.numbers("order-1") == [2], lambda: warehouse.begun)
+        eventually(lambda: warehouse.numbers("order-1") == [2], lambda: warehouse.begun)
 
     (letter,) = space.client.messages(f"{space.group}-dead-letter")
     assert letter.body == message.payload
@@ -175,9 +175,9 @@ def test_an_unreadable_message_is_dead_lettered_and_the_consumer_continues(
     space.client.publish_raw(space.exchange, "shop.order.paid", body, properties)
     publish(events, 2)
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1, 2], lambda: warehouse.done)
+    eventually(lambda: warehouse.numbers("order-1") == [1, 2], lambda: warehouse.done)
     queue = f"{space.group}-dead-letter"
-    wait_until(lambda: space.client.ready(queue) == 1)
+    eventually(lambda: space.client.ready(queue) == 1)
     (letter,) = space.client.messages(queue)
     assert letter.body == body
     assert letter.headers["dead_letter_attempts"] == "1"
@@ -199,7 +199,7 @@ def test_frames_received_with_a_response_are_processed_before_the_next_heartbeat
         )
         events.register_subscriber("warehouse", OrderPaid, warehouse.handle)
         with events:
-            wait_until(lambda of=warehouse: bool(of.done), within=10)  # type: ignore[misc]
+            eventually(lambda of=warehouse: bool(of.done), seconds=10)  # type: ignore[misc]
 
 
 def test_a_header_name_that_is_not_utf8_does_not_stop_the_consumer(
@@ -212,7 +212,7 @@ def test_a_header_name_that_is_not_utf8_does_not_stop_the_consumer(
     space.client.publish_raw(space.exchange, "shop.order.paid", b"{}", properties)
     publish(events, 1)
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1], lambda: warehouse.done)
+    eventually(lambda: warehouse.numbers("order-1") == [1], lambda: warehouse.done)
 
 
 def test_a_dead_letter_published_to_the_group_exchange_reaches_only_that_group(
@@ -223,12 +223,12 @@ def test_a_dead_letter_published_to_the_group_exchange_reaches_only_that_group(
     events = a_member(members, space, warehouse)
     publish(events, 1)
     queue = f"{space.group}-dead-letter"
-    wait_until(lambda: space.client.ready(queue) == 1)
+    eventually(lambda: space.client.ready(queue) == 1)
 
     (letter,) = space.client.messages(queue)
     space.client.publish(space.group, letter.routing_key, letter.body, letter.headers)
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1])
+    eventually(lambda: warehouse.numbers("order-1") == [1])
     assert space.client.ready(everything) == 1
 
 
@@ -242,12 +242,12 @@ def test_an_event_blocks_its_aggregate_until_its_dead_letter_is_confirmed(
 
     with caplog.at_level(logging.ERROR):
         publish(events, 1, 2)
-        wait_until(lambda: "could not be dead-lettered" in caplog.text)
+        eventually(lambda: "could not be dead-lettered" in caplog.text)
     assert warehouse.numbers("order-1") == []
     space.client.exchange(letters, "fanout")
     space.client.bind(letters, letters)
 
-    wait_until(lambda: warehouse.numbers("order-1") == [2])
+    eventually(lambda: warehouse.numbers("order-1") == [2])
     assert space.client.ready(letters) == 1
     assert warehouse.tries("order-1") == [1, 1, 1, 2]
 
@@ -266,12 +266,12 @@ def test_a_standby_takes_over_in_order_when_the_active_consumer_stops(
 
     thread = threading.Thread(target=publish_on)
     thread.start()
-    wait_until(lambda: len(first.done) > 20)
+    eventually(lambda: len(first.done) > 20)
     assert not second.begun
     leaving.shutdown()
     thread.join()
 
-    wait_until(lambda: len(first.done) + len(second.done) >= 120, lambda: second.done)
+    eventually(lambda: len(first.done) + len(second.done) >= 120, lambda: second.done)
     for order in range(4):
         of = f"order-{order}"
         assert first.numbers(of) + second.numbers(of) == list(range(order, 120, 4))
@@ -287,16 +287,16 @@ def test_shutdown_finishes_the_running_handler_before_a_standby_takes_over(
     second = Warehouse()
     a_member(members, space, second)
     publish(leaving, 1, 2, 3)
-    wait_until(lambda: first.begun == [("order-1", 1)])
+    eventually(lambda: first.begun == [("order-1", 1)])
 
     shutting_down = threading.Thread(target=leaving.shutdown)
     shutting_down.start()
-    wait_until(lambda: _is_closed(leaving))
+    eventually(lambda: _is_closed(leaving))
     assert not second.begun
     gate.set()
     shutting_down.join(10)
 
-    wait_until(lambda: second.numbers("order-1") == [2, 3], lambda: second.done)
+    eventually(lambda: second.numbers("order-1") == [2, 3], lambda: second.done)
     assert first.done == [("order-1", 1)]
     assert second.begun == [("order-1", 2), ("order-1", 3)]
 
@@ -313,7 +313,7 @@ def test_a_hung_handler_does_not_block_shutdown(
     first = Warehouse(gates={("order-1", 1): gate})
     leaving = a_member(members, space, first, shutdown_timeout=dt.timedelta(milliseconds=300))
     publish(leaving, 1, 2)
-    wait_until(lambda: len(first.begun) == 1)
+    eventually(lambda: len(first.begun) == 1)
 
     with caplog.at_level(logging.ERROR):
         leaving.shutdown()
@@ -322,7 +322,7 @@ def test_a_hung_handler_does_not_block_shutdown(
     assert "a handler is still running" in caplog.text
     second = Warehouse()
     a_member(members, space, second)
-    wait_until(lambda: second.numbers("order-1") == [1, 2], lambda: second.done)
+    eventually(lambda: second.numbers("order-1") == [1, 2], lambda: second.done)
     gate.set()
 
 
@@ -337,7 +337,7 @@ def test_several_queues_are_shared_among_members_and_keep_each_aggregate_in_orde
         for of in aggregates:
             publish(events[0], number, of=of)
 
-    wait_until(lambda: sum(len(each.done) for each in warehouses) == 200)
+    eventually(lambda: sum(len(each.done) for each in warehouses) == 200)
     for of in aggregates:
         assert sorted(each.numbers(of) for each in warehouses) == [[], [0, 1, 2, 3, 4]]
     assert all(space.client.has_queue(f"{space.group}-{number}") for number in range(1, 5))
@@ -354,13 +354,13 @@ def test_messages_are_redelivered_in_order_after_a_lost_connection(
         a_member(members, space, warehouse, url=url)
         publisher = members.enter_context(an_event_manager(space.exchange))
         publish(publisher, 1, 2, 3)
-        wait_until(lambda: warehouse.begun == [("order-1", 1)])
+        eventually(lambda: warehouse.begun == [("order-1", 1)])
 
         way.cut()
         publish(publisher, 4)
         gate.set()
 
-        wait_until(lambda: warehouse.numbers("order-1")[-1:] == [4], lambda: warehouse.done)
+        eventually(lambda: warehouse.numbers("order-1")[-1:] == [4], lambda: warehouse.done)
         members.close()
     assert list(dict.fromkeys(warehouse.numbers("order-1"))) == [1, 2, 3, 4]
     assert not warehouse.overlaps
@@ -373,16 +373,16 @@ def test_a_deleted_queue_is_declared_again(
     events = a_member(members, space, warehouse)
     with caplog.at_level(logging.WARNING):
         space.client.delete([space.group], [])
-        wait_until(lambda: "cancelled the consumer" in caplog.text)
+        eventually(lambda: "cancelled the consumer" in caplog.text)
 
-    wait_until(lambda: space.client.has_queue(space.group))
+    eventually(lambda: space.client.has_queue(space.group))
 
     def is_taken() -> bool:
         answer = events.publish_many([a_stored_event(payload=_payload(7))])[0]
         return not isinstance(answer, Exception)
 
-    wait_until(is_taken)
-    wait_until(lambda: warehouse.numbers("order-1") == [7])
+    eventually(is_taken)
+    eventually(lambda: warehouse.numbers("order-1") == [7])
 
 
 def test_a_new_consumer_restores_a_deleted_exchange_and_its_bindings(
@@ -396,7 +396,7 @@ def test_a_new_consumer_restores_a_deleted_exchange_and_its_bindings(
 
     publish(publisher, 1)
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1])
+    eventually(lambda: warehouse.numbers("order-1") == [1])
 
 
 def _payload(number: int) -> bytes:
@@ -418,7 +418,7 @@ def test_a_delayed_copy_waits_in_the_delay_queue(members: ExitStack, space: Spac
 
     publish(events, 1)
 
-    wait_until(lambda: len(moments) == 2, lambda: moments)
+    eventually(lambda: len(moments) == 2, lambda: moments)
     assert [code for code, _ in moments] == ["now", "later"]
     assert moments[1][1] - moments[0][1] >= 0.2
     assert space.client.has_queue(f"{space.group}-delay-300")
@@ -430,7 +430,7 @@ def test_event_aliases_are_bound(members: ExitStack, space: Space) -> None:
 
     events.publish_stored(attrs.evolve(stored(an_order_paid(1)), event_type="shop.order.settled"))
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1])
+    eventually(lambda: warehouse.numbers("order-1") == [1])
 
 
 def test_unsubscribed_events_do_not_block_the_consumer(members: ExitStack, space: Space) -> None:
@@ -441,7 +441,7 @@ def test_unsubscribed_events_do_not_block_the_consumer(members: ExitStack, space
     events.publish(OrderPlaced(aggregate_id="order-1"))
     publish(events, 1)
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1])
+    eventually(lambda: warehouse.numbers("order-1") == [1])
     assert space.client.ready(space.everything) == 2
 
 
@@ -458,11 +458,11 @@ def test_a_delayed_copy_that_cannot_be_sent_uses_no_attempt(
     space.client.delete([], [name])
 
     publish(events, 1)
-    wait_until(lambda: "could not send its delayed copy" in caplog.text)
+    eventually(lambda: "could not send its delayed copy" in caplog.text)
     space.client.exchange(name, "fanout")
     space.client.bind(name, name)
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1])
+    eventually(lambda: warehouse.numbers("order-1") == [1])
     assert space.client.ready(f"{space.group}-dead-letter") == 0
 
 
@@ -473,15 +473,15 @@ def test_a_message_without_an_aggregate_waits_for_the_running_handlers(
     warehouse = Warehouse(gates={("order-1", 1): gate})
     events = a_member(members, space, warehouse)
     publish(events, 1)
-    wait_until(lambda: bool(warehouse.begun))
+    eventually(lambda: bool(warehouse.begun))
 
     message = outgoing(stored(an_order_paid(2)), space.exchange)
     headers = {name: text for name, text in message.headers.items() if "subject" not in name}
     space.client.publish(space.exchange, message.routing_key, message.body, headers)
-    wait_until(lambda: events._source is not None and events._source._lanes.size("") == 1)
+    eventually(lambda: events._source is not None and events._source._lanes.size("") == 1)
     gate.set()
 
-    wait_until(lambda: warehouse.numbers("order-1") == [1, 2], lambda: warehouse.begun)
+    eventually(lambda: warehouse.numbers("order-1") == [1, 2], lambda: warehouse.begun)
     assert not warehouse.overlaps
 
 

@@ -10,8 +10,8 @@ from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_rabbitmq import RabbitMqDeadLetterQueue, dead_letter_queue
 from tests.adapters.rabbitmq.shop import OrderPaid, a_config, an_event_manager, an_order_paid
 from tests.adapters.rabbitmq.test_broker_contract import _rabbitmq
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.dead_letter_queues import DeadLetterQueueTests, ids_of, no_progress, wait_for_letters
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -83,7 +83,7 @@ def test_reading_keeps_the_queue_order_and_every_operator_sees_all_letters(space
 
     bodies = [b"%d" % number for number in range(40)]
     assert [[letter.payload for letter in look] for look in looks] == [bodies] * 8
-    wait_until(lambda: space.client.ready(name) == 40)
+    eventually(lambda: space.client.ready(name) == 40)
     assert [found.body for found in space.client.messages(name)] == bodies  # this reorders it
     assert list(queue.read()) == looks[0]
 
@@ -139,7 +139,7 @@ def test_a_message_that_the_broker_dead_lettered_is_redriven_to_the_group_only(s
     handled = []
     with a_consumer(space, handled.append):
         assert queue.redrive([letter.id], no_progress) == 1
-        wait_until(lambda: handled == [event])
+        eventually(lambda: handled == [event])
 
     assert space.client.ready(space.everything) == 1
 

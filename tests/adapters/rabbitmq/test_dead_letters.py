@@ -5,7 +5,7 @@ import struct
 import pytest
 
 from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager
-from tests.adapters.rabbitmq.waiting import wait_until
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -29,7 +29,7 @@ def dead_letters(space, publish, count=1):
     events.register_subscriber("stock", OrderPaid, print)
     with events:
         publish()
-        wait_until(lambda: space.client.ready(queue) >= count)
+        eventually(lambda: space.client.ready(queue) >= count)
     return space.client.messages(queue)
 
 

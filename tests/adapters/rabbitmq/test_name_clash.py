@@ -6,7 +6,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
 from tests.adapters.rabbitmq.application import an_application, record
 from tests.adapters.rabbitmq.shop import OrderPaid, a_stored_event, an_event_manager, an_order_paid
-from tests.adapters.rabbitmq.waiting import wait_until
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -65,7 +65,7 @@ def test_an_existing_topology_with_one_name_keeps_working(space):
 
     with a_consumer(name, name, handled.append, topology=TopologyMode.TRUST) as manager:
         manager.publish(an_order_paid())
-        wait_until(lambda: len(handled) == 1)
+        eventually(lambda: len(handled) == 1)
 
 
 def test_a_clash_does_not_hide_the_other_findings(space):

@@ -6,8 +6,8 @@ import pytest
 
 from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager
 from tests.adapters.rabbitmq.space import Space
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.script import needs_fork, run_script
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -179,7 +179,7 @@ def test_the_events_of_a_killed_process_are_redelivered_in_order(
     next_one = an_event_manager(space.exchange, consumer_group=space.group)
     next_one.register_subscriber("stock", OrderPaid, lambda event: handled.append(event.total))
     with next_one:
-        wait_until(lambda: 3 in handled, lambda: handled)
+        eventually(lambda: 3 in handled, lambda: handled)
 
     assert handled[-2:] == [2, 3]  # and 1 before them, if its acknowledgement had not left
 

@@ -30,8 +30,8 @@ from tests.adapters.rabbitmq.shop import (
     unique,
 )
 from tests.adapters.rabbitmq.space import Space
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -404,7 +404,7 @@ def test_heartbeats_keep_an_idle_connection(space: Space) -> None:
         first = events.publish_stored(a_stored_event())
         transport = transport_of(events)
         begun = time.monotonic()
-        wait_until(lambda: transport.last_received > begun + 3)  # two heartbeats are not enough
+        eventually(lambda: transport.last_received > begun + 3)  # two heartbeats are not enough
         second = events.publish_stored(a_stored_event())
 
     assert first.text.split(" on ")[1].split(",")[0] == second.text.split(" on ")[1].split(",")[0]
@@ -430,7 +430,7 @@ def test_a_silent_connection_is_closed_after_two_heartbeats(space: Space, gate: 
                 reasons.append(str(caught.value))
                 return "did not respond" in reasons[-1]
 
-            wait_until(is_given_up, lambda: reasons)
+            eventually(is_given_up, lambda: reasons)
     assert "no confirmation within 0.3 s" in reasons[0]
     assert "has been silent" in reasons[1]
 
@@ -446,7 +446,7 @@ def test_a_retry_after_a_confirm_timeout_sends_no_duplicate(space: Space, gate: 
         with gate.silent():
             answers = events.publish_many(messages)
             assert not any(isinstance(answer, Receipt) for answer in answers)
-        wait_until(lambda: set(kinds(events.publish_many(messages))) == {Receipt})
+        eventually(lambda: set(kinds(events.publish_many(messages))) == {Receipt})
 
     found = ids_in(space, space.everything)[1:]
     assert found == [message.message_id for message in messages]
@@ -464,7 +464,7 @@ def test_retrying_an_unconfirmed_event_keeps_the_order(space: Space, gate: TcpGa
                 with pytest.raises(EventPublishError):
                     events.publish_stored(first)
         for message in (first, second):
-            wait_until(functools.partial(is_published, events, message))
+            eventually(functools.partial(is_published, events, message))
 
     assert ids_in(space, space.everything)[1:] == [first.message_id, second.message_id]
 
@@ -484,12 +484,12 @@ def test_waiting_for_a_missing_response_times_out(
     ) as events:
         events.publish_stored(a_stored_event())
         with gate.silent():
-            wait_until(
+            eventually(
                 lambda: "did not respond" in str(events.publish_many([first])[0]),  # a new one
-                within=10,
+                seconds=10,
             )
         for message in (first, second):
-            wait_until(functools.partial(is_published, events, message))
+            eventually(functools.partial(is_published, events, message))
 
     found = ids_in(space, space.everything)[1:]
     assert list(dict.fromkeys(found)) == [first.message_id, second.message_id]
@@ -589,7 +589,7 @@ def test_shutdown_waits_for_sends_in_flight(space: Space) -> None:
 
     thread = threading.Thread(target=publish)
     thread.start()
-    wait_until(lambda: bool(answers))
+    eventually(lambda: bool(answers))
     events.shutdown()
     thread.join(20)
 

@@ -25,9 +25,9 @@ from tests.adapters.rabbitmq.test_redeliveries import (
     dead_letters,
     fill_queue,
 )
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.dead_letter_queues import ids_of, no_progress, wait_for_letters
 from tests.services.disposable import disposable
+from tests.waiting import eventually
 
 pytestmark = [
     pytest.mark.service("rabbitmq"),
@@ -76,7 +76,7 @@ def declare_without_delivery_limit(space):
 
 
 def wait_for(space, queue, count):
-    wait_until(lambda: space.client.ready(queue) == count, lambda: space.client.ready(queue))
+    eventually(lambda: space.client.ready(queue) == count, lambda: space.client.ready(queue))
 
 
 def assert_a_dead_letter_survives_inspection(space):
@@ -121,7 +121,7 @@ def test_requeues_do_not_dead_letter_healthy_events(space, is_limited, requeues,
 
     handled = []
     with a_consumer(space, lambda event: handled.append(event.aggregate_id), max_attempts=25):
-        wait_until(lambda: len(handled) == 3)
+        eventually(lambda: len(handled) == 3)
 
     assert handled == ["a", "b", "c"]
     assert dead_letters(space) == []

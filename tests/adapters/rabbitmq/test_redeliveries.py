@@ -12,10 +12,10 @@ import pytest
 from pragmatic_ddd_rabbitmq import RabbitMqConfig
 from pragmatic_ddd_rabbitmq.messages import outgoing
 from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager, an_order_paid, stored
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.dead_letter_queues import ids_of, no_progress
 from tests.script import run_script
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -81,7 +81,7 @@ def assert_only_the_poison_message_is_dead_lettered(space, *, max_attempts):
     with a_consumer(
         space, lambda event: handled.append(event.aggregate_id), max_attempts=max_attempts
     ):
-        wait_until(lambda: "after" in handled)
+        eventually(lambda: "after" in handled)
 
     (letter,) = dead_letters(space)
     assert letter.headers["cloudEvents_subject"] == "poison"
@@ -95,7 +95,7 @@ def assert_a_slow_handler_runs_once(evaluate, space, caplog):
 
     def handle(event):
         calls.append(event.total)
-        wait_until(lambda: "timed out" in caplog.text, within=60)
+        eventually(lambda: "timed out" in caplog.text, seconds=60)
 
     evaluate(
         "application:set_env(rabbit, consumer_timeout, 200), "
@@ -105,7 +105,7 @@ def assert_a_slow_handler_runs_once(evaluate, space, caplog):
         # Only the open channel keeps the short timeout.
         evaluate("application:set_env(rabbit, consumer_timeout, 1800000).")
         events.publish_all([an_order_paid(0), an_order_paid(1)])
-        wait_until(lambda: 1 in calls, lambda: calls, within=60)
+        eventually(lambda: 1 in calls, lambda: calls, seconds=60)
 
     assert calls == [0, 1]
     assert dead_letters(space) == []
@@ -122,9 +122,9 @@ def test_clean_restarts_during_a_backoff_dead_letter_nothing(space):
     backoff = {"retry_backoff_base": _TIMEOUT, "retry_backoff_cap": _TIMEOUT}
     for restart in range(1, 7):
         with a_consumer(space, fail, max_attempts=2, **backoff):
-            wait_until(lambda restart=restart: len(calls) == restart)
+            eventually(lambda restart=restart: len(calls) == restart)
     with a_consumer(space, lambda event: calls.append(event.total), max_attempts=2):
-        wait_until(lambda: 2 in calls)
+        eventually(lambda: 2 in calls)
 
     assert calls == [0] * 7 + [1, 2]
     assert dead_letters(space) == []
@@ -134,7 +134,7 @@ def test_a_requeued_event_keeps_all_its_attempts(space):
     fill_queue(space, "a", requeues=5)
 
     with a_consumer(space, lambda _: 1 / 0, max_attempts=3):
-        wait_until(lambda: space.client.ready(f"{space.group}-dead-letter") == 1)
+        eventually(lambda: space.client.ready(f"{space.group}-dead-letter") == 1)
 
     (letter,) = dead_letters(space)
     assert letter.headers["dead_letter_attempts"] == "3"
@@ -162,7 +162,7 @@ def test_events_with_the_same_id_do_not_share_their_retry_state(space):
         publish("a", "/shop")
         assert failed.wait(_TIMEOUT.total_seconds())
         publish("b", "/marketplace")
-        wait_until(lambda: handled == ["a", "b"], lambda: handled)
+        eventually(lambda: handled == ["a", "b"], lambda: handled)
 
 
 def test_requeued_events_are_handled_one_at_a_time(space):
@@ -175,7 +175,7 @@ def test_requeued_events_are_handled_one_at_a_time(space):
         steps.append(event.aggregate_id)
 
     with a_consumer(space, handle, max_attempts=1):
-        wait_until(lambda: len(steps) == 6)
+        eventually(lambda: len(steps) == 6)
 
     assert steps == list("aabbcc")
 
@@ -193,7 +193,7 @@ def test_an_event_that_crashes_its_process_twice_is_dead_lettered_and_can_be_red
     assert queue.redrive(ids_of(queue.read()), no_progress) == 1
     space.client.requeue(space.group, 1)
     with consumer:
-        wait_until(lambda: handled == ["poison"])
+        eventually(lambda: handled == ["poison"])
 
 
 @pytest.mark.slow
@@ -240,12 +240,12 @@ def test_lost_connections_during_an_attempt_are_not_crashes(space, caplog):
     with TcpGate((server.hostname, server.port)) as gate:
         url = f"amqp://guest:guest@127.0.0.1:{gate.port}/"
         with a_consumer(space, handle, url=url, max_attempts=2):
-            wait_until(lambda: calls == [0])
+            eventually(lambda: calls == [0])
             for cuts in range(1, 4):
                 gate.cut()
-                wait_until(lambda cuts=cuts: caplog.text.count("has resumed receiving") == cuts)
+                eventually(lambda cuts=cuts: caplog.text.count("has resumed receiving") == cuts)
             finish.set()
-            wait_until(lambda: 1 in calls)
+            eventually(lambda: 1 in calls)
 
     assert calls == [0, 0, 1]
     assert dead_letters(space) == []
@@ -265,12 +265,12 @@ def test_broker_outages_that_outlast_an_attempt_are_not_crashes(space, caplog):
         url = f"amqp://guest:guest@127.0.0.1:{gate.port}/"
         with a_consumer(space, handle, url=url, max_attempts=3):
             for outages in (1, 2):
-                wait_until(lambda outages=outages: len(calls) == outages)
+                eventually(lambda outages=outages: len(calls) == outages)
                 with gate.shut():
-                    wait_until(lambda n=outages: caplog.text.count("cannot receive") == n)
+                    eventually(lambda n=outages: caplog.text.count("cannot receive") == n)
                     finish.release()
-                    wait_until(lambda n=outages: caplog.text.count("cannot delete") == n)
-            wait_until(lambda: len(calls) == 3 or "was dead-lettered" in caplog.text)
+                    eventually(lambda n=outages: caplog.text.count("cannot delete") == n)
+            eventually(lambda: len(calls) == 3 or "was dead-lettered" in caplog.text)
 
     assert calls == [0, 0, 0]
     assert dead_letters(space) == []

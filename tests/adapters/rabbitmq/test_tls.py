@@ -17,7 +17,7 @@ from tests.adapters.rabbitmq.shop import (
 )
 from tests.adapters.rabbitmq.space import Space
 from tests.adapters.rabbitmq.tls_front import Certificates, tls_front
-from tests.adapters.rabbitmq.waiting import wait_until
+from tests.waiting import eventually
 
 pytestmark = [
     pytest.mark.service("rabbitmq"),
@@ -71,7 +71,7 @@ def test_events_are_published_and_consumed_over_tls(
         answers = events.publish_many(
             [a_stored_event(aggregate_id=f"order-{number}") for number in range(300)]
         )
-        wait_until(lambda: len(handled) >= 5)
+        eventually(lambda: len(handled) >= 5)
     assert not any(isinstance(answer, Exception) for answer in answers)
     assert handled[:5] == [0, 1, 2, 3, 4]
 

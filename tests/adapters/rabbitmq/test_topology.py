@@ -23,7 +23,7 @@ from tests.adapters.rabbitmq.shop import (
     stored,
 )
 from tests.adapters.rabbitmq.space import Space
-from tests.adapters.rabbitmq.waiting import wait_until
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -103,7 +103,7 @@ def test_a_start_that_failed_may_be_repeated(space: Space) -> None:
     space.client.delete([space.group, f"{space.group}-dead-letter"], [])
     with events:
         events.publish(an_order_paid(7))
-        wait_until(lambda: handled == [7])
+        eventually(lambda: handled == [7])
 
 
 def test_a_checked_topology_must_exist(space: Space) -> None:
@@ -115,7 +115,7 @@ def test_a_checked_topology_must_exist(space: Space) -> None:
 
     with a_consumer(space, topology=TopologyMode.CHECK, delay=delay) as (events, handled):
         events.publish(an_order_paid(7))
-        wait_until(lambda: handled == [7])
+        eventually(lambda: handled == [7])
 
 
 def test_a_trusted_topology_starts_without_a_broker(space: Space) -> None:
@@ -123,7 +123,7 @@ def test_a_trusted_topology_starts_without_a_broker(space: Space) -> None:
         pass
     with a_consumer(space, topology=TopologyMode.TRUST) as (events, handled):
         events.publish(an_order_paid(7))
-        wait_until(lambda: handled == [7])
+        eventually(lambda: handled == [7])
 
     with a_consumer(space, topology=TopologyMode.TRUST, url="amqp://127.0.0.1:1"):
         pass
@@ -206,5 +206,5 @@ def test_stored_events_reach_every_queue_that_is_bound(space: Space) -> None:
     with a_consumer(space, queues=2) as (events, handled):
         for number in range(20):
             events.publish_stored(stored(an_order_paid(number, of=f"order-{number}")))
-        wait_until(lambda: len(handled) == 20)
+        eventually(lambda: len(handled) == 20)
     assert sorted(handled) == list(range(20))

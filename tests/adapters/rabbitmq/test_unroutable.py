@@ -15,7 +15,7 @@ from tests.adapters.rabbitmq.shop import (
     an_event_manager,
     an_order_paid,
 )
-from tests.adapters.rabbitmq.waiting import wait_until
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -39,7 +39,7 @@ def test_a_discarded_event_does_not_block_its_aggregate(space, tmp_path):
         with app:
             record(app, placed)
             record(app, an_order_paid())
-            wait_until(lambda: len(paid) == 1)
+            eventually(lambda: len(paid) == 1)
 
         assert "discarded" in str(app.store.find(placed.event_id))
 
@@ -53,13 +53,13 @@ def test_an_event_waits_for_the_first_start_of_the_applications_own_worker(space
         app.start(roles=["write"])
         try:
             record(app, event)
-            wait_until(lambda: "no queue is bound" in str(app.store.find(event.event_id)))
+            eventually(lambda: "no queue is bound" in str(app.store.find(event.event_id)))
         finally:
             app.shutdown()
 
         assert "discarded" not in str(app.store.find(event.event_id))
         with app:
-            wait_until(lambda: len(paid) == 1)
+            eventually(lambda: len(paid) == 1)
 
 
 def test_discarded_events_are_counted_and_logged_once_per_type(space, caplog):

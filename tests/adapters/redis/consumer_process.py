@@ -7,6 +7,7 @@ What it does with an event it adds to a list at Redis, with a client of its own:
 """
 
 import datetime as dt
+import functools
 import json
 import os
 import signal
@@ -14,12 +15,13 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import redis
 
+from tests import waiting
 from tests.adapters.redis.shop import OrderPaid, a_client, an_event_manager
 from tests.script import ROOT, child_environment
 
@@ -53,12 +55,7 @@ def recorded(client: "redis.Redis", record: str) -> list[tuple[str, int, str, in
     return [tuple(json.loads(line)) for line in client.lrange(record, 0, -1)]
 
 
-def wait_until(is_so: Callable[[], bool], shown: Callable[[], object]) -> None:
-    """Wait for something; fail with what is shown in place of it."""
-    deadline = time.monotonic() + _DEADLINE_SECONDS
-    while not is_so():
-        assert time.monotonic() < deadline, f"not in time: {shown()}"
-        time.sleep(0.02)
+eventually = functools.partial(waiting.eventually, seconds=_DEADLINE_SECONDS)
 
 
 def _consume(settings: dict[str, Any]) -> None:

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from pragmatic_ddd_redis import RedisStreamsEventManager
-from tests.adapters.redis.consumer_process import a_consumer, recorded, wait_until
+from tests.adapters.redis.consumer_process import a_consumer, eventually, recorded
 from tests.adapters.redis.shop import OrderPaid, an_event_manager, entries, forget, unique
 from tests.services.process import freeze
 
@@ -48,7 +48,7 @@ def _publish_until(
         _publish(publisher, [next(used)])
         return is_so()
 
-    wait_until(publish_and_look, lambda: "as before")
+    eventually(publish_and_look, lambda: "as before")
     return next(used)
 
 
@@ -69,7 +69,7 @@ def _wait_for_all(client: "redis.Redis", record: str, count: int) -> None:
             if kind == "end"
         }
 
-    wait_until(lambda: len(ended()) >= count * len(_AGGREGATES), lambda: len(ended()))
+    eventually(lambda: len(ended()) >= count * len(_AGGREGATES), lambda: len(ended()))
 
 
 def _members(client: "redis.Redis", record: str) -> set[int]:
@@ -189,7 +189,7 @@ def test_an_event_that_crashes_every_consumer_is_dead_lettered(
     deaths = 0
     while not has_handled_the_last():
         with a_consumer(**settings) as consumer:
-            wait_until(
+            eventually(
                 lambda: consumer.poll() is not None or has_handled_the_last(),
                 lambda: recorded(client, record),
             )

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.adapters.redis.shop import OrderPaid, a_client, an_event_manager, entries
 from tests.services.disposable import disposable
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
 
@@ -28,8 +28,8 @@ def test_any_entry_is_dead_lettered(tmp_path, name):
         events.register_subscriber("stock", OrderPaid, print)
 
         with events:
-            wait_until(lambda: client.xlen("shop-dead-letter"))
-            wait_until(lambda: client.xpending("events", "shop")["pending"] == 0)
+            eventually(lambda: client.xlen("shop-dead-letter"))
+            eventually(lambda: client.xpending("events", "shop")["pending"] == 0)
 
         (letter,) = entries(client, "shop-dead-letter")
     assert fields.items() <= letter.items()

@@ -14,7 +14,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import Receipt
 from pragmatic_ddd_redis import RedisStartError
-from tests.adapters.redis.consumer_process import wait_until
+from tests.adapters.redis.consumer_process import eventually
 from tests.adapters.redis.shop import (
     OrderPaid,
     a_client,
@@ -170,7 +170,7 @@ def test_publishing_waits_for_replicas(
                     answers = manager.publish_many(messages)
                     return all(isinstance(answer, Receipt) for answer in answers)
 
-                wait_until(are_confirmed, lambda: own_client.info("replication"))
+                eventually(are_confirmed, lambda: own_client.info("replication"))
                 assert len(entries(client, topic)) >= 11  # on the replica
 
 

@@ -29,6 +29,7 @@ from tests.script import needs_fork, run_script
 from tests.services.disposable import disposable
 from tests.services.service import Service
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
 
@@ -236,10 +237,7 @@ def test_an_entry_deleted_while_unacknowledged_is_logged_and_skipped(
 
 
 def _wait_for_text(caplog: pytest.LogCaptureFixture, text: str) -> None:
-    deadline = time.monotonic() + _PATIENCE_SECONDS
-    while text not in caplog.text:
-        assert time.monotonic() < deadline, caplog.text
-        time.sleep(0.02)
+    eventually(lambda: text in caplog.text, lambda: caplog.text, seconds=_PATIENCE_SECONDS)
 
 
 @needs_fork

@@ -12,12 +12,12 @@ import redis
 
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, InfrastructureError
 from pragmatic_ddd_redis.inbox_cache import RedisInboxCache
-from tests.adapters.rabbitmq.waiting import wait_until
 from tests.adapters.redis.shop import OrderPaid, a_client, an_event_manager, entries
 from tests.services import program
 from tests.services.disposable import disposable
 from tests.services.port import HOST, Port
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
 
@@ -46,7 +46,7 @@ class Pair:
 
     def switch_over(self) -> None:
         self.old.execute_command("FAILOVER")
-        wait_until(
+        eventually(
             lambda: (
                 self.new.info()["role"] == "master"
                 and self.old.info()["master_failover_state"] == "no-failover"
@@ -66,7 +66,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
     ):
         old.config_set("repl-diskless-sync", "no")
         new.replicaof(*_address(old))
-        wait_until(lambda: new.info()["master_link_status"] == "up")
+        eventually(lambda: new.info()["master_link_status"] == "up")
         yield Pair(old, new, gate)
 
 
@@ -78,7 +78,7 @@ def sentinel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         command = [program.path("redis-server"), str(folder / "conf"), "--sentinel"]
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
             try:
-                wait_until(lambda: _is_ready(port))
+                eventually(lambda: _is_ready(port))
                 yield f"redis://{port.address}"
             finally:
                 process.kill()
@@ -96,7 +96,7 @@ def test_all_clients_move_to_the_new_master(pair: Pair) -> None:
         cache.note("count", "1")
         letter = pair.old.xadd("shop-dead-letter", {"data": "{}"}).decode()
         assert dead_letters.exists()
-        wait_until(lambda: handled == [1])
+        eventually(lambda: handled == [1])
 
         pair.switch_over()
 
@@ -107,7 +107,7 @@ def test_all_clients_move_to_the_new_master(pair: Pair) -> None:
             cache.note("count", "2")
         cache.note("count", "2")
         assert dead_letters.discard([letter], lambda _: None) == 1
-        wait_until(lambda: handled == [1, 2] and consumer.check_health().is_ready, handled.copy)
+        eventually(lambda: handled == [1, 2] and consumer.check_health().is_ready, handled.copy)
 
     assert len(entries(pair.new, "events")) == 2
     assert pair.new.exists("shop:5:count:2")

@@ -1,6 +1,5 @@
 """``python -m pragmatic_ddd_relay``, as a process."""
 
-import datetime as dt
 import os
 import re
 import signal
@@ -43,7 +42,7 @@ class Process:
     def says(self, line: str) -> None:
         eventually(
             lambda: line in self.said() or self._process.poll() is not None,
-            within=dt.timedelta(seconds=_TIMEOUT_SECONDS),
+            seconds=_TIMEOUT_SECONDS,
         )
         assert line in self.said(), self.logged()
 

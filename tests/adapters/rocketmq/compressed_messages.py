@@ -17,9 +17,9 @@ from pragmatic_ddd_app import Application, JavaFormat
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES, encode_properties
 from pragmatic_ddd_rocketmq_remoting.protocol import send_fields
 from tests.acceptance.brokers.catalogue import broker
-from tests.acceptance.faults.children import wait_for
 from tests.services import remoting
 from tests.services.rocketmq import broker_port
+from tests.waiting import wait_for
 
 _PATIENCE_SECONDS = 90
 _LZ4_FLAGS = 0x101

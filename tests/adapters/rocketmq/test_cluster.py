@@ -25,8 +25,8 @@ from tests.adapters.rocketmq.shop import (
 )
 from tests.databases import outbox_database, sqlite_engine
 from tests.services import remoting
-from tests.services.process import holds
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, acl_settings, disposable_cluster
+from tests.waiting import holds
 
 # The first test also waits for the whole cluster to start.
 pytestmark = [pytest.mark.service("rocketmq"), pytest.mark.timeout(300)]

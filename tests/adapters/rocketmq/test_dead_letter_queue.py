@@ -25,9 +25,9 @@ from tests.adapters.rocketmq.test_broker_contract import gated_broker
 from tests.dead_letter_queues import DeadLetterQueueTests
 from tests.services import remoting
 from tests.services.admin import create_topic, has_route
-from tests.services.process import holds
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_messages import stored_messages
+from tests.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq")
 

@@ -10,8 +10,8 @@ from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import an_event_manager, unique
 from tests.adapters.rocketmq.stand_in import renaming_name_server
 from tests.services import remoting
-from tests.services.process import holds
 from tests.services.rocketmq import broker_port
+from tests.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq")
 

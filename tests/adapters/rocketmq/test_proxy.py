@@ -29,8 +29,8 @@ from tests.adapters.rocketmq.shop import (
     unique,
 )
 from tests.services.admin import MessageType
-from tests.services.process import holds
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
+from tests.waiting import holds
 
 pytestmark = [pytest.mark.slow, pytest.mark.service("rocketmq"), pytest.mark.timeout(600)]
 

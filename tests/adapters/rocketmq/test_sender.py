@@ -22,8 +22,8 @@ from tests.adapters.rocketmq.shop import (
     an_event_manager,
     unique,
 )
-from tests.services.process import holds
 from tests.services.rocketmq_messages import stored_messages
+from tests.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq")
 

@@ -1,6 +1,7 @@
 """Consuming over gRPC, where the broker contract does not cover it."""
 
 import datetime as dt
+import functools
 import logging
 import signal
 import threading
@@ -23,6 +24,7 @@ from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import (
     ORIGINAL_QUEUE,
     ORIGINAL_TOPIC,
 )
+from tests import waiting
 from tests.adapters.rocketmq_grpc import child
 from tests.adapters.rocketmq_grpc.shop import (
     BRIEFLY_INVISIBLE,
@@ -179,7 +181,7 @@ def test_events_of_a_killed_process_are_redelivered_in_order(
         killed.process.wait()
 
     with a_consumer(topic, calls, consumer_group=group, **settings):
-        _wait_until(lambda: any(_total(event) == 5 for _, event in calls.so_far()))
+        eventually(lambda: any(_total(event) == 5 for _, event in calls.so_far()))
     found = [event.total for _, event in calls.so_far() if isinstance(event, OrderPaid)]
     assert found[-4:] == [2, 3, 4, 5]
     assert found == sorted(found)  # what was not acknowledged comes again, before what follows
@@ -207,7 +209,7 @@ def test_resumed_process_skips_events_with_expired_leases(
         freeze(stopped.process.pid)
         publish(publisher, range(1, 4))
         with a_consumer(topic, calls, consumer_group=group, **settings):
-            _wait_until(lambda: any(_total(event) == 3 for _, event in calls.so_far()))
+            eventually(lambda: any(_total(event) == 3 for _, event in calls.so_far()))
         stopped.process.send_signal(signal.SIGCONT)
         publish(publisher, range(4, 5))
         stopped.wait_for_line("total 4")
@@ -260,7 +262,7 @@ def test_consumer_resumes_after_a_proxy_restart(
             publish(publisher, range(3, 6))
 
         # What the dead proxy had not heard of comes once more, before what follows.
-        _wait_until(lambda: any(_total(event) == 5 for _, event in calls.so_far()))
+        eventually(lambda: any(_total(event) == 5 for _, event in calls.so_far()))
         assert first_times(totals(calls, 6)) == [0, 1, 2, 3, 4, 5]
 
 
@@ -287,7 +289,7 @@ def test_dead_letter_records_its_origin_and_error(topic: str) -> None:
     events.register_subscriber("stock", OrderPaid, fail)
     with events:
         events.publish(OrderPaid(aggregate_id="order-1", event_id="two words"))
-        _wait_until(lambda: bool(stored_messages(f"{group}-dead-letter")))
+        eventually(lambda: bool(stored_messages(f"{group}-dead-letter")))
 
     (original,) = stored_messages(topic)
     (letter,) = stored_messages(f"{group}-dead-letter")
@@ -325,13 +327,13 @@ def test_failed_dead_letter_write_blocks_only_its_queue(
         publish(events, range(2), of="bad")
         for number in range(16):
             publish(events, range(1), of=f"order-{number}")
-        _wait_until(lambda: "could not be dead-lettered" in caplog.text)
-        _wait_until(lambda: len(calls.so_far()) >= 8)
+        eventually(lambda: "could not be dead-lettered" in caplog.text)
+        eventually(lambda: len(calls.so_far()) >= 8)
         assert "bad" not in [code for code, _ in calls.so_far()]
 
         create_topic(f"{group}-dead-letter", 1, message_type=MessageType.FIFO)
 
-        _wait_until(lambda: "bad" in [code for code, _ in calls.so_far()])
+        eventually(lambda: "bad" in [code for code, _ in calls.so_far()])
         assert len(stored_messages(f"{group}-dead-letter")) == 1
 
 
@@ -352,14 +354,14 @@ def test_a_missing_delay_topic_uses_no_attempts_and_does_not_stall_other_topics(
     )
     with events:
         publish(events, range(1))
-        _wait_until(lambda: "will be retried" in caplog.text or "dead-lettered" in caplog.text)
+        eventually(lambda: "will be retried" in caplog.text or "dead-lettered" in caplog.text)
         assert "dead-lettered" not in caplog.text
-        _wait_until(lambda: not events.check_health().is_ready)
+        eventually(lambda: not events.check_health().is_ready)
 
         create_topic(delay_topic, 1, message_type=MessageType.DELAY)
 
         assert totals(calls, 1) == [0]
-        _wait_until(lambda: events.check_health().is_ready)
+        eventually(lambda: events.check_health().is_ready)
 
 
 def test_delayed_event_is_not_delivered_early(topic: str, calls: SubscriberCalls) -> None:
@@ -396,7 +398,7 @@ def test_unordered_group_is_not_consumed_even_if_start_missed_it(
     create_consumer_group(group, orderly=False)
     with caplog.at_level(logging.ERROR), a_consumer(topic, calls, consumer_group=group) as events:
         publish(events, range(2))
-        _wait_until(lambda: "is not orderly" in caplog.text)
+        eventually(lambda: "is not orderly" in caplog.text)
         assert calls.so_far() == []
 
 
@@ -405,11 +407,7 @@ def _total(event: object) -> int:
     return event.total
 
 
-def _wait_until(is_so: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _PATIENCE_SECONDS
-    while not is_so():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+eventually = functools.partial(waiting.eventually, seconds=_PATIENCE_SECONDS)
 
 
 def _hold(seconds: float, is_so: Callable[[], bool]) -> None:

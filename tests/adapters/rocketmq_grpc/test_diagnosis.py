@@ -8,8 +8,8 @@ import pytest
 from tests import servers
 from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_group, an_event_manager, unique
 from tests.services.admin import create_consumer_group, create_topic
-from tests.services.process import holds
 from tests.tcp_gate import TcpGate
+from tests.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

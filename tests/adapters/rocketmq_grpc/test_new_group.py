@@ -9,8 +9,8 @@ from tests import servers
 from tests.adapters.rocketmq.earlier_events import expire_stored_events, queues, wait_until_stored
 from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_group, an_event_manager
 from tests.services.admin import MessageType, update_topic
-from tests.services.process import holds
 from tests.services.rocketmq_cluster import SHORT_RETENTION, disposable_cluster
+from tests.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

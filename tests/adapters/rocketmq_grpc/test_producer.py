@@ -1,6 +1,7 @@
 """Sender: one attempt each, bounded, many at once, and an end that leaves nobody waiting."""
 
 import datetime as dt
+import functools
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,6 +19,7 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
     UndeliverableError,
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
+from tests import waiting
 from tests.adapters.rocketmq_grpc.shop import a_connection, a_message, a_topic, unique
 from tests.services.admin import MessageType, create_topic
 from tests.services.rocketmq_messages import stored_messages
@@ -95,7 +97,7 @@ def test_a_send_is_one_attempt_though_the_client_would_repeat_it(proxy: Service)
         gate.drop_open_connections(at_request=b"second")
         with ThreadPoolExecutor() as pool:
             sending = pool.submit(producer.send, a_message(topic=topic, key="second"))
-            _wait_until(lambda: _count_of(topic, "second") > 0)
+            eventually(lambda: _count_of(topic, "second") > 0)
             gate.cut()
         assert isinstance(sending.exception(), NotConfirmedError | NotAvailableError)
         # Longer than the client's own retries would take.
@@ -146,7 +148,7 @@ def test_failing_connection_is_replaced(proxy: Service) -> None:
                 _fails(producer, topic)
                 return channels.get(address) is not before
 
-            _wait_until(is_another)
+            eventually(is_another)
 
         assert _sent_in_the_end(producer, topic).message_id
 
@@ -171,7 +173,7 @@ def test_shutdown_waits_for_sends_in_flight(proxy: Service) -> None:
             _sent_in_the_end(producer, topic)
             with gate.silent(), ThreadPoolExecutor(2) as threads:
                 sending = threads.submit(producer.send, a_message(topic=topic))
-                _wait_until(lambda: bool(producer._in_flight))
+                eventually(lambda: bool(producer._in_flight))
                 closing = threads.submit(producer.close, within=dt.timedelta(seconds=10))
                 with pytest.raises(NotConfirmedError):
                     sending.result(_PATIENCE_SECONDS)
@@ -190,7 +192,7 @@ def test_shutdown_cancels_sends_after_its_timeout(proxy: Service) -> None:
         _sent_in_the_end(producer, topic)
         with gate.silent(), ThreadPoolExecutor(1) as threads:
             sending = threads.submit(producer.send, a_message(topic=topic))
-            _wait_until(lambda: bool(producer._in_flight))
+            eventually(lambda: bool(producer._in_flight))
             producer.close(within=dt.timedelta(seconds=0.1))
             with pytest.raises(NotConfirmedError, match="shut down"):
                 sending.result(_PATIENCE_SECONDS)
@@ -280,11 +282,7 @@ def _takes_at_most(longest: dt.timedelta, work: Callable[[], object]) -> None:
     assert time.monotonic() - begun < longest.total_seconds()
 
 
-def _wait_until(is_so: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _PATIENCE_SECONDS
-    while not is_so():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+eventually = functools.partial(waiting.eventually, seconds=_PATIENCE_SECONDS)
 
 
 def _hold(duration: dt.timedelta, is_so: Callable[[], bool]) -> None:

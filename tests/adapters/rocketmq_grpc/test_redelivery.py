@@ -19,8 +19,8 @@ from tests.adapters.rocketmq_grpc.shop import (
     unique,
 )
 from tests.services.admin import create_consumer_group
-from tests.services.process import holds
 from tests.tcp_gate import TcpGate
+from tests.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

@@ -9,7 +9,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from tests import servers
 from tests.adapters.rocketmq_grpc.shop import an_event_manager, unique
 from tests.services.admin import create_consumer_group, create_topic
-from tests.services.process import holds
+from tests.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

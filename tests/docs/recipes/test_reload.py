@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.faults.children import wait_for
 from tests.script import ROOT, child_environment
+from tests.waiting import wait_for
 
 _PATIENCE_SECONDS = 60
 _SHOP = """

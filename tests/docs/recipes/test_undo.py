@@ -4,8 +4,8 @@ import datetime as dt
 
 import pytest
 
-from tests.acceptance.faults.children import wait_for
 from tests.script import run_script
+from tests.waiting import wait_for
 
 _PATIENCE_SECONDS = 60
 _CRASH_AFTER_THE_CALL = """

@@ -12,7 +12,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
-from tests.acceptance.faults.children import Child, wait_for
+from tests.acceptance.faults.children import Child
 from tests.acceptance.faults.consumer_groups.processes import (
     AGGREGATES,
     GROUPS,
@@ -27,6 +27,7 @@ from tests.acceptance.tally import Arrival, tally
 from tests.databases import own_database
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
 from tests.services.service import Service
+from tests.waiting import wait_for
 
 # The freeze outlasts a consumer's trust in its locks (30 s) and, in a full run, also the locks
 # themselves (60 s) and the broker's entry in the routes (120 s).

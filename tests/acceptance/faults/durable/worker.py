@@ -29,11 +29,11 @@ from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.brokers.topics import group_of
-from tests.acceptance.faults.children import wait_for
 from tests.acceptance.faults.durable import shop
 from tests.acceptance.faults.durable.verdict import DELAY_SECONDS, Call
 from tests.acceptance.faults.failpoints import Failpoints, Trap
 from tests.tcp_gate import TcpGate
+from tests.waiting import wait_for
 
 LEASE_SECONDS = 2
 FAILING = Call("batch", order=0, step=2)

@@ -14,13 +14,14 @@ from tests.acceptance.faults.actors import Consumer, Relay, Writer
 from tests.acceptance.faults.broker.journal import copies
 from tests.acceptance.faults.broker.process import instruct
 from tests.acceptance.faults.broker.server import Conduct
-from tests.acceptance.faults.children import Child, wait_for
+from tests.acceptance.faults.children import Child
 from tests.acceptance.faults.crew import Crew
 from tests.acceptance.faults.failpoints import Trap
 from tests.acceptance.faults.kill.failpoint import RELAY, Failpoint
 from tests.acceptance.faults.rows import Rows
 from tests.acceptance.faults.stage import ShortLeases, Stage
 from tests.acceptance.faults.verdict import Verdict, judge
+from tests.waiting import wait_for
 
 LEASE = dt.timedelta(seconds=1)
 POLL = dt.timedelta(seconds=0.2)

@@ -4,7 +4,6 @@ import signal
 
 import attrs
 
-from tests.acceptance.faults.children import wait_for
 from tests.acceptance.faults.crew import Crew
 from tests.acceptance.faults.kill.failpoint import RELAY
 from tests.acceptance.faults.kill.play import (
@@ -15,6 +14,7 @@ from tests.acceptance.faults.kill.play import (
     UnreachedError,
 )
 from tests.acceptance.faults.verdict import Verdict
+from tests.waiting import wait_for
 
 
 @attrs.frozen(kw_only=True)

@@ -10,7 +10,6 @@ import sqlalchemy as sa
 
 from tests.acceptance.faults.actors import Relay
 from tests.acceptance.faults.broker.journal import copies
-from tests.acceptance.faults.children import wait_for
 from tests.acceptance.faults.crew import Crew
 from tests.acceptance.faults.figures import Figures
 from tests.acceptance.faults.restart.own_service import OwnService
@@ -18,6 +17,7 @@ from tests.acceptance.faults.restart.steady_writer import SteadyWriter
 from tests.acceptance.faults.rows import Rows
 from tests.acceptance.faults.stage import ShortLeases, Stage, seconds_of
 from tests.acceptance.faults.verdict import judge
+from tests.waiting import wait_for
 
 _LEASE = dt.timedelta(seconds=2)
 _POLL = dt.timedelta(seconds=0.5)

@@ -19,8 +19,9 @@ from tests.acceptance.faults.two_brokers import service
 from tests.acceptance.faults.two_brokers.service import METADATA, OUTBOX, SERIALIZER, Counter
 from tests.acceptance.tally import arrivals, tally
 from tests.script import ROOT, child_environment
-from tests.services.process import freeze, holds
+from tests.services.process import freeze
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
+from tests.waiting import holds
 
 _IDS = range(1, 21)
 _DEADLINE = dt.timedelta(seconds=180)

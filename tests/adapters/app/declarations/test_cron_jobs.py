@@ -10,7 +10,6 @@ from sqlalchemy import orm
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_app import Job, Retry, Router, enqueue
 from pragmatic_ddd_pytest import OutboxTester
-from tests.adapters.app.shop import eventually
 from tests.adapters.orjson.test_job_payloads import NAIVE, Changes, Update
 from tests.adapters.sqlalchemy.deliveries.test_option_pairs import DEPENDENCY, OPTIONS
 from tests.adapters.sqlalchemy.durable.service import (
@@ -24,6 +23,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.durable_brokers import Service
+from tests.waiting import eventually
 
 ONCE = Retry(attempts=1)
 POLLING = {"durable.poll-interval": "100ms", "outbox.poll-interval": "100ms"}

@@ -9,9 +9,9 @@ import pytest
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import Step, an_app, on_every_database, rows
 from tests.adapters.sqlalchemy.durable.workflow import Moved, fire, outbox_events
+from tests.waiting import eventually
 
 
 def step(tick):

@@ -40,7 +40,6 @@ from tests.adapters.app.shop import (
     Shipped,
     an_app,
     database,
-    eventually,
 )
 from tests.adapters.sqlalchemy.store.test_inserts_routing import role
 from tests.databases import EVERY_DATABASE, READ_COMMITTED, OutboxDatabase, own_database
@@ -48,6 +47,7 @@ from tests.services.mariadb import SET_UP, MariaDb
 from tests.services.port import Port
 from tests.services.service import Service
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 AN_HOUR = dt.timedelta(hours=1)
 on_servers = pytest.mark.parametrize("shared", EVERY_DATABASE[1:], indirect=True)

@@ -9,7 +9,8 @@ from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests import servers
-from tests.adapters.app.shop import Order, OrderEvent, an_app, database, eventually
+from tests.adapters.app.shop import Order, OrderEvent, an_app, database
+from tests.waiting import eventually
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from tests.adapters.app.execution.bank import (
     on_every_database,
     sync_only,
 )
-from tests.adapters.app.shop import eventually
+from tests.waiting import eventually
 
 
 class Rates:

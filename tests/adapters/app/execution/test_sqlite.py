@@ -19,7 +19,8 @@ from tests.adapters.app.execution.bank import (
     deposit,
     deposit_async,
 )
-from tests.adapters.app.shop import column, eventually
+from tests.adapters.app.shop import column
+from tests.waiting import eventually
 
 
 def wait_for_queue(bank, length):

@@ -13,7 +13,6 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import IUnitOfWork
 from pragmatic_ddd_app import Retry, Router
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, Versioned, inbox_table
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     MILLISECOND,
     PATIENCE,
@@ -30,6 +29,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
+from tests.waiting import eventually
 
 ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 ONCE = Retry(attempts=1)

@@ -19,7 +19,6 @@ from tests.adapters.app.handlers.test_allow_commit import (
     has_finished,
     last_error,
 )
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     Note,
@@ -32,6 +31,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.databases import EVERY_DATABASE
+from tests.waiting import eventually
 
 on_mariadb = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

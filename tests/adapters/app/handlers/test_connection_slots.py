@@ -9,7 +9,6 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd_app.handlers.connection_slots import ConnectionSlots
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     PATIENCE,
     Echo,
@@ -20,6 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_postgresql,
     publish,
 )
+from tests.waiting import eventually
 
 
 @on_postgresql

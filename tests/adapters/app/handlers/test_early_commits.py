@@ -15,7 +15,6 @@ from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import revoked_token
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.handlers.test_allow_commit import ASYNC_DRIVERS, last_error
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -35,6 +34,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, request_for
 from tests.databases import EVERY_DATABASE
+from tests.waiting import eventually
 
 DONE = ("DONE", 0)
 DEAD = ("FAILED", 1)

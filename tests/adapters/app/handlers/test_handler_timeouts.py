@@ -16,7 +16,6 @@ from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd.errors import HandlerTimeoutError, SubscriptionError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_local import CountingMetrics
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     MILLISECOND,
@@ -30,6 +29,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
+from tests.waiting import eventually
 
 ONCE = Retry(attempts=1)
 ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}

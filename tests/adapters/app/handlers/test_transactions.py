@@ -10,7 +10,6 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.ports import IUnitOfWork
 from pragmatic_ddd_app import MessageContext, Retry
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     MILLISECOND,
     PATIENCE,
@@ -29,6 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
+from tests.waiting import eventually
 
 
 @on_every_database

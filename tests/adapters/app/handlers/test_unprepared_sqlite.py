@@ -17,7 +17,6 @@ from pragmatic_ddd_app import AggregateRoot, DomainError, Retry, Versioned, comm
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.connections import unprepared_sqlite
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from tests.adapters.app.shop import eventually
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
@@ -33,6 +32,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
     rows,
 )
+from tests.waiting import eventually
 
 __all__ = ["cli"]
 

@@ -33,9 +33,9 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
-    eventually,
 )
 from tests.databases import EVERY_DATABASE
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
 

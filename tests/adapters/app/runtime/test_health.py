@@ -16,9 +16,10 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_local import CountingMetrics
 from tests import servers
-from tests.adapters.app.shop import FAST_RETRIES, Paid, an_app, database, eventually
+from tests.adapters.app.shop import FAST_RETRIES, Paid, an_app, database
 from tests.script import child_environment
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 _WORKER = """
 import logging, sys

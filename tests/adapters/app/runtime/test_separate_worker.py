@@ -14,7 +14,6 @@ from pragmatic_ddd.application import polling
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.application.outbox.relay.loop import RelayPace
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -26,6 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     states,
 )
+from tests.waiting import eventually
 
 HOURLY = {"outbox.poll-interval": "1h", "durable.poll-interval": "1h"}
 WORKER = ["relay", "consume"]

@@ -14,8 +14,8 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater, SessionScope, enqueue
 from tests import servers
 from tests.adapters.app.scopes.host import Note, Write, on_every_database, sync_only
-from tests.adapters.app.shop import eventually
 from tests.databases import EVERY_DATABASE
+from tests.waiting import eventually
 
 
 def declare_two_steps(host):

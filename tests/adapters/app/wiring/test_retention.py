@@ -18,8 +18,9 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_archive_table,
 )
 from tests import databases
-from tests.adapters.app.shop import ASYNC_DRIVERS, Paid, an_app, column, database, eventually
+from tests.adapters.app.shop import ASYNC_DRIVERS, Paid, an_app, column, database
 from tests.databases import EVERY_DATABASE, OutboxDatabase
+from tests.waiting import eventually
 
 _AN_HOUR = dt.timedelta(hours=1)
 

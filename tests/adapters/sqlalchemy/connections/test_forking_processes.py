@@ -102,7 +102,7 @@ class Processes:
             return backlog.pending + backlog.processing == 0
 
         self.database.pass_time(_GRACE_OR_LEASE)
-        eventually(is_done, within=dt.timedelta(seconds=30))
+        eventually(is_done)
 
     def assert_each_went_out_once(self, expected: int) -> None:
         self.relay_the_rest()
@@ -179,7 +179,7 @@ def test_forking_while_the_parent_publishes_sends_each_event_once(processes: Pro
         children = []
         for _ in range(6):
             before = sum(pushed)
-            eventually(lambda: sum(pushed) > before, within=seconds(30))
+            eventually(lambda: sum(pushed) > before)
             children.append(in_child(work))
         print(exit_codes(children))
         is_over.set()

@@ -18,9 +18,9 @@ from pragmatic_ddd_sqlalchemy.connections import mysql_sessions, store_pool
 from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import mariadb_engine, outbox_database
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("mariadb")
 every_driver = pytest.mark.parametrize("driver", ["pymysql", "aiomysql", "asyncmy"])

@@ -125,7 +125,7 @@ def test_a_connection_killed_between_claim_and_mark_costs_no_message_and_no_dupl
         with publisher.always(step), relay:
             eventually(
                 lambda: outsider.backlog().pending + outsider.backlog().processing == 0,
-                within=seconds(20),
+                seconds=20,
             )
 
         assert sorted(publisher.delivered_ids()) == ["m1", "m2"]

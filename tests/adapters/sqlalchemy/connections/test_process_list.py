@@ -10,9 +10,9 @@ from pragmatic_ddd_sqlalchemy.connections.timeouts import (
     InterruptibleConnections,
     SessionState,
 )
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import rows
 from tests.databases import mariadb_engine, outbox_database
+from tests.waiting import eventually
 
 
 @pytest.mark.service("mariadb")

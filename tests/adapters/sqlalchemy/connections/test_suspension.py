@@ -15,9 +15,9 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.timeouts import terminate_suspended
 from pragmatic_ddd_sqlalchemy.store import claims
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.databases import EVERY_DATABASE, outbox_database
+from tests.waiting import eventually
 
 on_servers = pytest.mark.parametrize("outbox", EVERY_DATABASE[1:], indirect=True)
 on_postgresql = pytest.mark.parametrize("outbox", EVERY_DATABASE[1:2], indirect=True)

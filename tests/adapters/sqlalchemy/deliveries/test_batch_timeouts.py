@@ -9,7 +9,6 @@ from pragmatic_ddd.application.durable.batch_limit import BatchLimit
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app import Retry
 from tests.adapters.app.handlers.test_handler_timeouts import has_abandoned_handler
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -20,6 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     states,
 )
+from tests.waiting import eventually
 
 
 def store_backlog(app, database, labels):

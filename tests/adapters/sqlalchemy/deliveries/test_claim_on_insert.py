@@ -19,7 +19,6 @@ from pragmatic_ddd.application.durable.subscribers import (
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.threads import WakeUp
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -40,6 +39,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     labels,
     request_for,
 )
+from tests.waiting import eventually
 
 CLAIMED = "SELECT claimed FROM durable_queue ORDER BY claimed"
 

@@ -8,7 +8,6 @@ from pragmatic_ddd import Saga, starts_with
 from pragmatic_ddd_app import MessageContext, RateLimit, Retry, RetryLater, Router
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     MILLISECOND,
@@ -20,6 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
+from tests.waiting import eventually
 
 # The handler's request takes precedence over both the backoff and the list.
 THRICE = Retry(attempts=3, first_delay=100 * HOUR, give_up_on=(Exception,))

@@ -15,7 +15,6 @@ from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.rows import utc
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     MILLISECOND,
@@ -34,6 +33,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 ONCE = Retry(attempts=1)
 

@@ -11,7 +11,6 @@ from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd_app import Job, Router, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries import claims, fairness
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -32,6 +31,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     request_for,
 )
 from tests.adapters.sqlalchemy.statements import statements_of
+from tests.waiting import eventually
 
 
 class Send(Job, name="fairness.send"):

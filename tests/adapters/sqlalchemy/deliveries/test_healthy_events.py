@@ -12,7 +12,6 @@ from pragmatic_ddd.application.durable import handler_outages, isolation
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -28,6 +27,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.workflow import idle
+from tests.waiting import eventually
 
 ONCE = Retry(attempts=1)
 

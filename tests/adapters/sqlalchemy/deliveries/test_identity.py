@@ -15,7 +15,6 @@ from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests import servers
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -29,6 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
 from tests.adapters.sqlalchemy.durable.workflow import Parcel, idle
+from tests.waiting import eventually
 
 NAMES = {
     "step": ("step", "old-step"),

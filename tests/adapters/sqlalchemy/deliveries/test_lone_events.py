@@ -12,7 +12,6 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus, Registration
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, an_app, change, rows, states
 from tests.adapters.sqlalchemy.durable.store_steps import (
     MAIL,
@@ -26,6 +25,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
 )
 from tests.adapters.sqlalchemy.statements import rows_read_on_mysql, statements_of
 from tests.databases import EVERY_DATABASE
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

@@ -21,7 +21,6 @@ from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table, outbox_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -38,6 +37,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, labels
 from tests.adapters.sqlalchemy.durable.workflow import Parcel
 from tests.adapters.sqlalchemy.statements import statements_of
+from tests.waiting import eventually
 
 pytestmark = on_postgresql
 

@@ -12,7 +12,6 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import EventPublishError, EventUnconfirmedError
 from pragmatic_ddd_app import record_event
 from pragmatic_ddd_local.durable_event_manager import DurableEventManager
-from tests.acceptance.faults.children import wait_for
 from tests.adapters.sqlalchemy.durable.service import (
     PATIENCE,
     Note,
@@ -24,6 +23,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
 )
 from tests.databases import age_rows
+from tests.waiting import wait_for
 
 _EVENT_COUNT = 16
 _UNCONFIRMED = 2

@@ -9,7 +9,6 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.deliveries import orphans
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair, count_orphans
 from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import delivery_problems
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -23,6 +22,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, finish, labels
+from tests.waiting import eventually
 
 pytestmark = on_every_database
 

@@ -20,7 +20,6 @@ from pragmatic_ddd_sqlalchemy import (
 )
 from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -29,6 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     on_postgresql,
 )
+from tests.waiting import eventually
 
 TABLE = rate_limit_table(sa.MetaData())
 BURSTS = burst_table(sa.MetaData())

@@ -15,7 +15,6 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -32,6 +31,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, f
 from tests.adapters.sqlalchemy.durable.workflow import Parcel, fire, idle, outbox_events
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import EVERY_DATABASE
+from tests.waiting import eventually
 
 MIDNIGHT = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
 BROADCAST = {"occurred-at": "2030-01-01T00:00:00Z"}

@@ -13,7 +13,6 @@ import sqlalchemy as sa
 from pragmatic_ddd.application import periodic
 from pragmatic_ddd_app import Retry, RetryLater
 from pragmatic_ddd_relay import RelayService
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     PATIENCE,
     TABLES,
@@ -25,6 +24,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.workflow import Begun, Moved, a_saga_app, idle, logs, send
+from tests.waiting import eventually
 
 
 def days_ago(days):

@@ -13,7 +13,6 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.durable import monitor
 from pragmatic_ddd_app import MessageContext, Retry
 from pragmatic_ddd_app.doctor import mismatch_log
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     MILLISECOND,
@@ -30,6 +29,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
     rows,
 )
+from tests.waiting import eventually
 
 
 def _driver(database, driver, *marks):

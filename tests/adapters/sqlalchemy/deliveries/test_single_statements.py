@@ -9,7 +9,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -29,6 +28,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     labels,
     request_for,
 )
+from tests.waiting import eventually
 
 pytestmark = on_postgresql
 

@@ -33,7 +33,6 @@ from pragmatic_ddd.ports.deliveries import (
 from pragmatic_ddd_sqlalchemy import durable_ddl, durable_tables, validate_schema
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -47,6 +46,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
 from tests.databases import EVERY_DATABASE, own_database
+from tests.waiting import eventually
 
 SECOND = dt.timedelta(seconds=1)
 DEAD = DeliveryResult(status=DeliveryStatus.FAILED, error="né\0 🙂", traceback="'\\%", counted=True)

@@ -13,7 +13,6 @@ from pragmatic_ddd.application.durable.subscribers import ThreadWorkers
 from pragmatic_ddd.application.durable.throttle import Throttle
 from pragmatic_ddd_app import RateLimit, Retry, RetryLater
 from pragmatic_ddd_local import CountingMetrics
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     MILLISECOND,
@@ -23,6 +22,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
+from tests.waiting import eventually
 
 
 @pytest.fixture

@@ -14,7 +14,6 @@ from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
 from pragmatic_ddd_app import RateLimit, Router
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.errors import translated
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     Step,
@@ -23,6 +22,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     rows,
 )
+from tests.waiting import eventually
 
 MISTAKE = "SELECT no_such_function()"
 

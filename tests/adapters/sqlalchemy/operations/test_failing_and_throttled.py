@@ -12,7 +12,6 @@ from pragmatic_ddd_app import RateLimit, Retry, RetryLater
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import rate_limit_table
 from pragmatic_ddd_sqlalchemy.deliveries import failure_streaks
-from tests.adapters.app.shop import eventually
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
@@ -35,6 +34,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     request_for,
 )
 from tests.adapters.sqlalchemy.operations.shop import DEAD, GROUP, RETRY
+from tests.waiting import eventually
 
 SHIP_PAGE = f"/subscriber?subscriber=ship&consumer_group={GROUP}"
 LATEST = attrs.evolve(

@@ -2,7 +2,6 @@
 
 import datetime as dt
 import threading
-import time
 from collections import defaultdict
 
 import attrs
@@ -15,6 +14,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, faile
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
 from tests.adapters.sqlalchemy.outboxes import lasting_outbox  # noqa: F401
 from tests.databases import outbox_database, sqlite_engine
+from tests.waiting import eventually
 
 AN_HOUR = dt.timedelta(hours=1)
 TOKYO = dt.timezone(dt.timedelta(hours=9))
@@ -213,10 +213,11 @@ class Broker:
 
 
 def wait_until_sent(store):
-    deadline = time.monotonic() + 30
-    while (backlog := store.backlog()).pending or backlog.processing:
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
+    def is_sent():
+        backlog = store.backlog()
+        return not backlog.pending and not backlog.processing
+
+    eventually(is_sent, store.backlog, seconds=30)
 
 
 def test_resend_keeps_order_with_running_relays_new_events_and_an_interruption(operations, outbox):

@@ -12,7 +12,6 @@ from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy.deliveries import changes as delivery_changes
 from pragmatic_ddd_sqlalchemy.deliveries import claim_revocation
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -30,6 +29,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events, finish, labels
+from tests.waiting import eventually
 
 WHY = {"by": "ops", "reason": "hangs"}
 

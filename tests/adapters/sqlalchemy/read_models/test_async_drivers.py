@@ -10,7 +10,6 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pragmatic_ddd.errors import EventNotHandledError
 from pragmatic_ddd_app import Retry
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -20,6 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
 )
 from tests.adapters.sqlalchemy.read_models.journal import TOTALS, Note, archive, run, service
+from tests.waiting import eventually
 
 FAR_EAST = {
     "asyncpg": {"server_settings": {"timezone": "Asia/Tokyo"}},

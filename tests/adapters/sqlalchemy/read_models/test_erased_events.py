@@ -7,7 +7,6 @@ import pytest
 import sqlalchemy as sa
 
 from tests import servers
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     PATIENCE,
     an_app,
@@ -33,6 +32,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
 )
 from tests.adapters.sqlalchemy.read_models.test_loading import after_batch
 from tests.adapters.sqlalchemy.read_models.test_rebuilding import delete
+from tests.waiting import eventually
 
 
 @pytest.fixture

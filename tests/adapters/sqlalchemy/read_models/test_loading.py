@@ -7,7 +7,6 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.errors import ClaimLostError, SubscriptionError
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -35,6 +34,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     service,
     store_live,
 )
+from tests.waiting import eventually
 
 FAR_AHEAD = dt.datetime(2100, 1, 1, tzinfo=dt.UTC)
 

@@ -6,7 +6,6 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import Echo, an_app, change, notes, on_every_database
 from tests.adapters.sqlalchemy.read_models.journal import (
     ARCHIVE,
@@ -27,6 +26,7 @@ from tests.adapters.sqlalchemy.read_models.test_erased_events import erase
 from tests.adapters.sqlalchemy.read_models.test_operating import findings
 from tests.adapters.sqlalchemy.read_models.test_rebuilding import delete, is_requested
 from tests.databases import EVERY_DATABASE
+from tests.waiting import eventually
 
 
 @pytest.fixture

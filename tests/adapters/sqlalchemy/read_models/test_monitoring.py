@@ -17,7 +17,6 @@ from pragmatic_ddd_sqlalchemy.read_models import states
 from pragmatic_ddd_sqlalchemy.read_models.loader import Loader
 from tests import servers
 from tests.adapters.app.runtime.test_waiting import commit
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import HOUR, PATIENCE, Step, an_app, change, rows
 from tests.adapters.sqlalchemy.read_models.journal import (
     LONG_AGO,
@@ -30,6 +29,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     run,
     store_live,
 )
+from tests.waiting import eventually
 
 IS_JOURNAL = TABLES.deliveries.c.subscriber == "journal"
 

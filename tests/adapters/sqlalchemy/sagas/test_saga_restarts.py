@@ -15,7 +15,6 @@ from pragmatic_ddd_app import Retry
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_sqlalchemy import Versioned
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import HOUR, Echo, change, on_every_database, rows
 from tests.adapters.sqlalchemy.durable.workflow import (
     Begun,
@@ -32,6 +31,7 @@ from tests.adapters.sqlalchemy.operations.moving.test_moves import (
     expire_heartbeats,
     slow_on_servers,
 )
+from tests.waiting import eventually
 
 
 class Base(orm.DeclarativeBase):

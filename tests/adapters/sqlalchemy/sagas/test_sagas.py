@@ -13,7 +13,6 @@ from pragmatic_ddd import Saga, handles, starts_with
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext, Retry, Router
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -40,6 +39,7 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     send,
     timer_names,
 )
+from tests.waiting import eventually
 
 
 @pytest.fixture

@@ -22,9 +22,10 @@ from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.store import listener, notifications
 from tests import databases, servers
-from tests.adapters.app.shop import Order, an_app, database, eventually
+from tests.adapters.app.shop import Order, an_app, database
 from tests.script import needs_fork, run_script
 from tests.tcp_gate import TcpGate
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("postgresql")
 

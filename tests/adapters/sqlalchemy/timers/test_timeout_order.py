@@ -13,7 +13,6 @@ from pragmatic_ddd_app.runtime import catching_up, timer_loop
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.timers import firing, timeout_holds
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, change, on_every_database, rows
 from tests.adapters.sqlalchemy.durable.workflow import (
     EVENTS,
@@ -28,6 +27,7 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     make_due,
     send,
 )
+from tests.waiting import eventually
 
 TIMED_OUT = "later timeout+echo"
 

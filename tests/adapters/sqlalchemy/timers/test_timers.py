@@ -18,7 +18,6 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_relay import RelayService
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
-from tests.adapters.app.shop import eventually
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     MILLISECOND,
@@ -40,6 +39,7 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     timer_names,
 )
 from tests.adapters.sqlalchemy.statements import statements_of
+from tests.waiting import eventually
 
 
 def add(app, *names, number=1, **when):

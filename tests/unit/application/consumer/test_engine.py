@@ -3,6 +3,7 @@
 import contextlib
 import contextvars
 import datetime as dt
+import functools
 import logging
 import threading
 import time
@@ -37,6 +38,7 @@ from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from tests import waiting
 
 _LONG = dt.timedelta(seconds=30)
 _SHORT = dt.timedelta(milliseconds=1)
@@ -49,11 +51,7 @@ class Paid(DomainEvent, name="engine.paid"):
 SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(Paid))
 
 
-def eventually(condition):
-    deadline = time.monotonic() + _LONG.total_seconds()
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
+eventually = functools.partial(waiting.eventually, seconds=_LONG.total_seconds())
 
 
 def a_message(name, **changes):

@@ -2,11 +2,11 @@
 
 import contextlib
 import datetime as dt
+import functools
 import itertools
 import queue
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 
 import attrs
@@ -26,6 +26,7 @@ from pragmatic_ddd.ports import (
 )
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_local import InMemoryOutboxStore
+from tests import waiting
 
 DEADLINE = dt.timedelta(seconds=30)
 FAR_AWAY = 1e9
@@ -84,12 +85,7 @@ def unowned(row: int, *, of: str = "1") -> StoredMessage:
     return StoredMessage(id=row, message=a_message(f"m{row}", of=of), claim=None)
 
 
-def eventually(condition: Callable[[], object], *, within: dt.timedelta = DEADLINE) -> None:
-    """Poll until the condition holds, and fail on timeout."""
-    deadline = time.monotonic() + within.total_seconds()
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.001)
+eventually = functools.partial(waiting.eventually, seconds=DEADLINE.total_seconds())
 
 
 class CtrlC:

@@ -146,9 +146,7 @@ def test_after_any_faults_everything_is_sent_in_order_and_nothing_is_held(seed: 
 
     assert eager.wait_until_idle(seconds(60)), "a lane was lost"
     everything = sorted(one for lane in writers.written.values() for one in lane)
-    eventually(
-        lambda: store.backlog().pending + store.backlog().processing == 0, within=seconds(60)
-    )
+    eventually(lambda: store.backlog().pending + store.backlog().processing == 0, seconds=60)
     eventually(eager.shutdown)
     for relay in relays:
         assert relay.shutdown()

@@ -12,7 +12,6 @@ from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from pragmatic_ddd_sqlalchemy.operations.doctor import delivery_samples
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests.adapters.app.shop import eventually
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.durable.fixtures import transactions
 from tests.adapters.sqlalchemy.durable.service import (
@@ -28,6 +27,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.adapters.sqlalchemy.durable.store_steps import events
 from tests.adapters.sqlalchemy.durable.workflow import Begun, a_saga_app, idle, send
 from tests.adapters.sqlalchemy.operations.shop import GROUP
+from tests.waiting import eventually
 
 __all__ = ["transactions"]
 

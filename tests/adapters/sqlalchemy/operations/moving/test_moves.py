@@ -25,7 +25,6 @@ from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving import deliveries, sagas
 from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelPhase, start_of
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
-from tests.adapters.app.shop import eventually
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
@@ -53,6 +52,7 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     send,
 )
 from tests.databases import EVERY_DATABASE
+from tests.waiting import eventually
 
 __all__ = ["cli"]
 
