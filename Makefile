@@ -56,9 +56,10 @@ test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests in
 test-mysql: $(READY) ## Run the MariaDB tests on MySQL 8.4 (needs micromamba); QUICK=1, MYSQL=8.0
 	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.on_mysql $(if $(QUICK),$(QUICK_MYSQL_TESTS))
 
-check: $(READY) ## Check lint, formatting, types, import rules and installed dependencies
+check: $(READY) ## Check lint, formatting, types, import rules, the references in tests and installed dependencies
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
+	$(BIN)/python -m tests.references
 	$(BIN)/mypy
 	PYRIGHT_PYTHON_IGNORE_WARNINGS=1 $(BIN)/pyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports --no-cache

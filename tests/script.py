@@ -1,10 +1,14 @@
-"""Runs scripts in a subprocess, for tests that fork, send signals or exit."""
+"""Runs programs in a subprocess, for tests that fork, send signals or exit.
+
+A program is a function in a ``programs`` folder, named as ``"tests.some.module:function"``. The
+test does not import it, because its module may patch the library or open connections.
+``make check`` verifies the name, and what the module imports and patches.
+"""
 
 import os
+import pickle
 import subprocess
 import sys
-import tempfile
-import textwrap
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -13,6 +17,7 @@ import pytest
 ROOT = Path(__file__).parent.parent
 
 needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system cannot fork")
+needs_proc = pytest.mark.skipif(not Path("/proc/self/task").is_dir(), reason="needs Linux's /proc")
 
 
 def child_environment(**variables: str) -> dict[str, str]:
@@ -20,24 +25,37 @@ def child_environment(**variables: str) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'adapters'}", **variables}
 
 
-def run_script(
-    setup: str, body: str, *, timeout_seconds: float, variables: Mapping[str, str] | None = None
+def command_for(
+    program: str,
+    *arguments: object,
+    python: str | Path = sys.executable,
+    # Many programs deliberately fork while threads are running.
+    warnings: str = "ignore::DeprecationWarning",
+) -> list[str]:
+    """Return the command that calls a program with arguments that can be pickled."""
+    pickled = pickle.dumps(arguments).hex()
+    return [str(python), "-W", warnings, "-m", "tests.run_function", program, pickled]
+
+
+def run_program(
+    program: str,
+    *arguments: object,
+    timeout_seconds: float = 60,
+    variables: Mapping[str, str] | None = None,
+    cwd: Path = ROOT,
+    **options: str | Path,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a script to completion, from a file so that a spawned process can import it.
+    """Run a program to completion, with the options of ``command_for``.
 
     Raises:
         subprocess.TimeoutExpired: It hangs.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        script = Path(folder, "script.py")
-        script.write_text(textwrap.dedent(setup) + textwrap.dedent(body))
-        return subprocess.run(
-            # These scripts deliberately fork while threads are running.
-            [sys.executable, "-W", "ignore::DeprecationWarning", str(script)],
-            cwd=ROOT,
-            env=child_environment(**(variables or {})),
-            capture_output=True,
-            text=True,
-            timeout=timeout_seconds,
-            check=False,
-        )
+    return subprocess.run(
+        command_for(program, *arguments, **options),
+        cwd=cwd,
+        env=child_environment(**(variables or {})),
+        capture_output=True,
+        text=True,
+        timeout=timeout_seconds,
+        check=False,
+    )

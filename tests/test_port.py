@@ -1,12 +1,15 @@
 """Port reservation for disposable servers."""
 
 import socket
+import sys
 
 import pytest
 
 from tests.services import port
 from tests.services.error import ServiceError
 from tests.services.port import HOST, Port
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="relies on how Linux reuses ports")
 
 
 def test_a_reserved_port_can_be_bound_by_a_server_but_not_reserved_again(

@@ -7,9 +7,10 @@ import sys
 
 import pytest
 
+from tests.script import needs_proc
 from tests.services.process import freeze, is_frozen
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+pytestmark = needs_proc
 
 _ECHO_SERVER = """
 import os

@@ -6,10 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.script import needs_proc
 from tests.services import command_line
 from tests.services.port import HOST, Port
 from tests.services.redis import Redis
 from tests.services.service import Service, ServiceState
+
+pytestmark = needs_proc
 
 
 def test_a_service_is_reported_as_taken_if_another_process_has_its_port(

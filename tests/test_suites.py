@@ -13,7 +13,7 @@ import attrs
 import pytest
 
 from tests import servers
-from tests.script import ROOT, child_environment
+from tests.script import ROOT, child_environment, command_for
 from tests.services import command_line
 from tests.services.port import Port
 from tests.services.redis import Redis
@@ -21,17 +21,6 @@ from tests.services.service import Service, ServiceState
 from tests.suites import run, select_suites
 from tests.waiting import holds
 
-_RUN = """\
-import signal
-import sys
-from pathlib import Path
-from tests.suites import Suite, run
-
-signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup
-scripts, logs, capacity = eval(sys.argv[1])
-suites = [Suite(name, [sys.executable, "-c", scripts[name]], Path(logs, name)) for name in scripts]
-sys.exit(run(suites, capacity=capacity))
-"""
 _ENDLESS = """\
 import time
 try:
@@ -53,6 +42,8 @@ class TestInherited:
     def test_both(self): ...
 @mark.parametrize("broker", ["local", param("kafka", marks=mark.service("kafka"))])
 def test_on(broker): ...
+@mark.extended
+def test_costly(): ...
 @mark.slow
 def test_long(): ...
 """
@@ -61,7 +52,7 @@ def test_long(): ...
 @contextmanager
 def runner(scripts: dict[str, str], logs: Path, capacity: float) -> Iterator[subprocess.Popen[str]]:
     with subprocess.Popen(
-        [sys.executable, "-c", _RUN, repr((scripts, str(logs), capacity))],
+        command_for("tests.programs.suites:run_commands", scripts, logs, capacity),
         cwd=ROOT,
         env=child_environment(),
         stdout=subprocess.PIPE,
@@ -89,6 +80,12 @@ def test_parts_select_their_folders_and_nothing_else():
         "other": ["tests/adapters/orjson"],
         "compat": ["tests/compat"],
     }
+
+
+def test_the_basic_tests_need_no_second_environment():
+    suites = select_suites([], group="basic")
+
+    assert {suite.command[0] for suite in suites} == {sys.executable}
 
 
 def test_each_rocketmq_client_runs_in_its_own_environment():
@@ -120,15 +117,17 @@ def test_each_selected_file_belongs_to_exactly_one_suite(parts, folder):
 
 
 @pytest.mark.parametrize(
-    ("phase", "expected"),
+    ("phase", "group", "expected"),
     [
-        ("serverless", ["test_unmarked", "test_programs", "test_on[local]"]),
-        ("server", ["test_both", "test_on[kafka]"]),
+        ("serverless", None, ["test_unmarked", "test_programs", "test_on[local]", "test_costly"]),
+        ("server", None, ["test_both", "test_on[kafka]"]),
+        (None, "basic", ["test_unmarked", "test_both", "test_on[local]", "test_on[kafka]"]),
+        (None, "extended", ["test_programs", "test_costly"]),
     ],
 )
-def test_the_declared_servers_decide_the_phase_of_a_test(tmp_path, phase, expected):
+def test_the_markers_decide_the_phase_and_group_of_a_test(tmp_path, phase, group, expected):
     (tmp_path / "test_a.py").write_text(_MARKED_TESTS)
-    (suite,) = select_suites(["unit"], phase=phase)
+    (suite,) = select_suites(["unit"], phase=phase, group=group)
     command = [word for word in suite.command if word != "tests/unit"]
 
     done = subprocess.run(

@@ -50,7 +50,7 @@ def test_an_unchecked_start_logs_an_error(broker, caplog):
         return " ".join(text for _, level, text in caplog.record_tuples if level == logging.ERROR)
 
     with a_consumer(broker, check=False):
-        kafka.wait_until(lambda: REASONS[broker] in errors(), lambda: caplog.text)
+        kafka.eventually(lambda: REASONS[broker] in errors(), lambda: caplog.text)
 
     assert "check the credentials" in errors()
     assert "hush" not in caplog.text

@@ -1,44 +1,34 @@
 """A released module name resolves to the module that replaced it."""
 
-import subprocess
-import sys
-
 import pytest
+
+from tests.script import run_program
+
+_PROGRAMS = "tests.compat.programs.moved_modules"
 
 
 @pytest.mark.parametrize(
     "program",
     [
         pytest.param(
-            "import pragmatic_ddd_sqlalchemy as adapter\n"
-            "assert adapter.engine is adapter.connections.engine",
+            f"{_PROGRAMS}:read_an_attribute",
             id="attribute of the package",
         ),
         pytest.param(
-            "from pragmatic_ddd_sqlalchemy.inbox_table import inbox_table as function\n"
-            "from pragmatic_ddd_sqlalchemy import inbox_table\n"
-            "assert inbox_table is function",
+            f"{_PROGRAMS}:import_a_function",
             id="function named like its old module",
         ),
         pytest.param(
-            "import sys, pragmatic_ddd.testing.clock\n"
-            "assert 'pytest' not in sys.modules\n"
-            "import pragmatic_ddd.testing.wallets\n"
-            "assert pragmatic_ddd.testing.wallets is pragmatic_ddd.testing.repository",
+            f"{_PROGRAMS}:load_on_first_use",
             id="loaded on first use",
         ),
         pytest.param(
-            "import pickle\n"
-            "loaded = pickle.loads(b'cpragmatic_ddd.errors.root\\nDomainError\\n.')\n"
-            "from pragmatic_ddd import DomainError\n"
-            "assert loaded is DomainError",
+            f"{_PROGRAMS}:unpickle",
             id="pickle",
         ),
     ],
 )
 def test_an_old_module_name_works_in_a_new_process(program):
-    result = subprocess.run(
-        [sys.executable, "-W", "error", "-c", program], capture_output=True, text=True, check=False
-    )
+    result = run_program(program, warnings="error")
 
     assert (result.returncode, result.stderr) == (0, "")

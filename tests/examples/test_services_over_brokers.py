@@ -17,7 +17,7 @@ import sqlalchemy as sa
 
 from examples.checkout.composition_root import ROUTERS
 from examples.checkout.database import metadata
-from tests import servers
+from tests import script, servers
 from tests.acceptance.brokers.catalogue import broker
 
 TIMEOUT_SECONDS = 90
@@ -80,7 +80,9 @@ def command_for(service: str, broker_name: str | None) -> list[str | Path]:
     if service != "shipping":
         return [python, "-m", "tests.examples.customer"]
     if broker_name == "rocketmq_grpc":  # .venv-grpc lacks the cli extra
-        return [python, "-c", f"from {module} import create_app; create_app().run()"]
+        return script.command_for(
+            "tests.examples.programs.services_over_brokers:serve", python=python
+        )
     return [python, "-m", "pragmatic_ddd_cli", "run", "--app", f"{module}:create_app"]
 
 

@@ -20,20 +20,6 @@ from tests.docs.page import python_blocks
 _ROOT = Path(__file__).parent.parent.parent
 _ADAPTERS = sorted(path.parent.name for path in _ROOT.glob("adapters/*/__init__.py"))
 _NO_INDEX = re.compile(r"Retrying \(Retry|Could not fetch URL|Failed to establish|timed out")
-_IMPORT_THE_CORE = """
-import importlib, pkgutil, sys
-
-def import_all(package):
-    for found in pkgutil.iter_modules(package.__path__, package.__name__ + "."):
-        if found.name != "pragmatic_ddd.testing":
-            module = importlib.import_module(found.name)
-            if found.ispkg:
-                import_all(module)
-
-before = set(sys.modules)
-import_all(importlib.import_module("pragmatic_ddd"))
-print(*{name.partition(".")[0] for name in set(sys.modules) - before} - sys.stdlib_module_names)
-"""
 
 
 @pytest.fixture(scope="module")
@@ -111,8 +97,7 @@ def test_the_extra_all_includes_every_compatible_extra(pyproject: dict[str, Any]
 
 
 def test_the_core_imports_attrs_and_the_standard_library_only(tmp_path: Path) -> None:
-    script = tmp_path / "import_the_core.py"
-    script.write_text(_IMPORT_THE_CORE)
+    script = Path(__file__).parent / "programs" / "import_the_core.py"
 
     imported = set(_run(sys.executable, str(script), cwd=tmp_path).split())
 

@@ -15,13 +15,6 @@ from tests.services.process import run
 _ORDERS = 200
 _EXAMPLE_REQUIREMENTS = ("alembic", "fastapi", "uvicorn")
 # Both RocketMQ clients install the package "rocketmq".
-_CHECK_IMPORTS = """
-import importlib.util, sys
-import pragmatic_ddd, pragmatic_ddd_rocketmq
-assert importlib.util.find_spec("rocketmq") is None, "a RocketMQ client is installed"
-for package in (pragmatic_ddd, pragmatic_ddd_rocketmq):
-    assert package.__file__.startswith(sys.prefix), f"{package.__file__} is not from the wheel"
-"""
 
 
 def check_checkout(wheel: Path, folder: Path) -> bool:
@@ -52,5 +45,7 @@ def _install(wheel: Path, folder: Path) -> Installation:
 
 
 def _check_imports(installation: Installation) -> None:
-    command = [str(installation.python), "-c", _CHECK_IMPORTS]
+    # With -c, the current folder is on the path, as it is for the processes of the scenario.
+    program = Path(__file__).parent / "programs" / "check_imports.py"
+    command = [str(installation.python), "-c", program.read_text()]
     subprocess.run(command, cwd=installation.root, env=installation.environment, check=True)

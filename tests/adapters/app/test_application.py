@@ -269,26 +269,13 @@ def test_the_relay_works_while_the_application_holds_its_only_connection(tmp_pat
     assert len(seen) == 1
 
 
-_WORKER = """
-import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import create_async_engine
-from tests.adapters.app.shop import Paid, an_app
-
-app = an_app(create_async_engine("sqlite+aiosqlite:///own.db"), roles=["write"])
-
-@app.subscriber("print", inbox=True)
-async def show(event: Paid, session):
-    print("paid", event.cents, flush=True)
-
-if __name__ == "__main__":
-    app.run(roles="relay,consume")
-"""
+_WORKER = "tests.adapters.app.programs.async_worker"
 
 
 def test_run_works_until_sigterm(engine, tmp_path):
     an_app(engine, roles=[])
     commit(engine, Order(id=1).pay(7))
-    command = [sys.executable, "-W", "error", "-c", _WORKER]
+    command = [sys.executable, "-W", "error", "-m", _WORKER]
 
     with subprocess.Popen(
         command, cwd=tmp_path, env=child_environment(), stdout=subprocess.PIPE, text=True
@@ -303,10 +290,9 @@ def test_run_works_until_sigterm(engine, tmp_path):
 def test_the_relay_command_takes_an_application(engine, tmp_path):
     an_app(engine, roles=[])
     commit(engine, Order(id=1).pay(7))
-    (tmp_path / "worker.py").write_text(_WORKER)
 
     done = subprocess.run(
-        [sys.executable, "-m", "pragmatic_ddd_relay", "run", "--once", "--app", "worker:app"],
+        [sys.executable, "-m", "pragmatic_ddd_relay", "run", "--once", "--app", f"{_WORKER}:app"],
         cwd=tmp_path,
         env=child_environment(),
         capture_output=True,

@@ -6,8 +6,6 @@ import copy
 import functools
 import gc
 import pickle
-import subprocess
-import sys
 import weakref
 
 import flask
@@ -25,6 +23,9 @@ from pragmatic_ddd_app import Router, cancel_job, enqueue, record_event
 from tests.adapters.app.test_jobs import Write, writing_router
 from tests.adapters.app.test_record_event import Base, Person, Ticket, step
 from tests.adapters.sqlalchemy.durable.service import HOUR, an_app, rows
+from tests.script import run_program
+
+_PROGRAMS = "tests.adapters.app.programs.unstored_events"
 
 JOB = "job durable.write"
 EVENT = "event durable.step of cinema.ticket"
@@ -185,50 +186,22 @@ def test_an_event_that_is_expunged_before_the_commit_is_reported(app, reported):
     assert reported() == {EVENT}
 
 
-_SCRIPT = """
-import sqlalchemy as sa
-from pragmatic_ddd_app import Application, Job, Router, enqueue
-
-class Mail(Job, name="shop.mail"): ...
-
-router = Router()
-router.subscriber("mail", event_type=Mail)(lambda job: None)
-engine = sa.create_engine("sqlite:///{path}")
-app = Application(engine, metadata=sa.MetaData(), routers=[router], durable=True)
-session = app.session()
-enqueue(session, Mail())
-{ending}
-"""
-
 # The job belongs to the parent, so the child must not report it too.
-_FORK = "import os; os.fork() and os.wait()"
-_FLASK_IMPORTED_LATE = """
-session.rollback()
-import flask
-web = flask.Flask("shop")
-web.teardown_appcontext(lambda _: request_session.close())
-request_session = app.session()
-web.get("/")(lambda: enqueue(request_session, Mail()) or flask.abort(409))
-assert web.test_client().get("/").status_code == 409
-"""
 
 
 @pytest.mark.parametrize(
-    ("ending", "count"),
+    ("program", "count"),
     [
-        pytest.param(_FORK, 1, id="fork"),
-        pytest.param("raise KeyError", 0, marks=pytest.mark.slow, id="crash"),
-        pytest.param(_FLASK_IMPORTED_LATE, 0, marks=pytest.mark.slow, id="failed request"),
+        pytest.param(f"{_PROGRAMS}:fork", 1, id="fork"),
+        pytest.param(f"{_PROGRAMS}:crash", 0, marks=pytest.mark.slow, id="crash"),
+        pytest.param(f"{_PROGRAMS}:fail_a_request", 0, marks=pytest.mark.slow, id="failed request"),
     ],
 )
-def test_a_process_reports_only_the_job_that_it_forgets(tmp_path, ending, count):
-    script = _SCRIPT.format(path=tmp_path / "shop.db", ending=ending)
-    result = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, check=False
-    )
+def test_a_process_reports_only_the_job_that_it_forgets(tmp_path, program, count):
+    result = run_program(program, cwd=tmp_path)
 
     assert result.stderr.count("job shop.mail was discarded") == count, result.stderr
-    assert bool(result.returncode) == ending.startswith("raise"), result.stderr
+    assert bool(result.returncode) == program.endswith(":crash"), result.stderr
     assert "Exception ignored" not in result.stderr
 
 

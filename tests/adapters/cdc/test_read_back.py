@@ -29,7 +29,7 @@ from tests.adapters.cdc.outbox import PAID, SHIPPED, a_message
 from tests.adapters.kafka.shop import Topics, a_config, as_user, eventually, unique
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.databases import EVERY_DATABASE, OutboxDatabase, outbox_database
-from tests.script import needs_fork, run_script
+from tests.script import needs_fork, run_program
 from tests.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("kafka")
@@ -303,20 +303,10 @@ def test_the_offset_confirms_only_the_rows_of_an_unreadable_topic(stage, caplog)
 @needs_fork
 @pytest.mark.slow
 def test_a_forked_child_can_drop_its_parents_reader_and_exit():
-    script = f"""
-        import gc, os, sys
-        from pragmatic_ddd_cdc.topic_reader import TopicReader
-        from pragmatic_ddd_kafka import KafkaConfig
 
-        config = KafkaConfig(bootstrap_servers="{servers.kafka_bootstrap()}")
-        reader = TopicReader(config, "shop", None)
-        reader.ends(["absent"])
-        if os.fork() == 0:
-            reader.abandon()
-            del reader
-            gc.collect()
-            sys.exit(0)
-        print(os.wait()[1], reader.ends(["absent"]))
-    """
+    done = run_program(
+        "tests.adapters.cdc.programs.read_back:drop_the_reader_in_a_child",
+        servers.kafka_bootstrap(),
+    )
 
-    assert run_script("", script, timeout_seconds=60).stdout.strip() == "0 {}"
+    assert done.stdout.strip() == "0 {}"

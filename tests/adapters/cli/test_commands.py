@@ -27,53 +27,7 @@ from tests.script import child_environment
 # The oldest supported typer imports names that click has deprecated.
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
-APP = """
-import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import create_async_engine
-
-from pragmatic_ddd import DomainEvent
-from pragmatic_ddd_app import Application
-
-print("importing")
-
-class Paid(DomainEvent, name="shop.order.paid"): ...
-
-def create_async():
-    engine = create_async_engine("sqlite+aiosqlite:///shop.db")
-    return Application(engine, metadata=sa.MetaData(), events=[Paid])
-
-def create_archiving():
-    engine = sa.create_engine("sqlite:///shop.db")
-    return Application(engine, metadata=sa.MetaData(), events=[Paid], archive=True)
-
-def create_on_rocketmq():
-    engine, url = sa.create_engine("sqlite:///shop.db"), "rocketmq://127.0.0.1:9876"
-    return Application(engine, metadata=sa.MetaData(), events=[Paid], broker=url, topic="shop")
-
-def broken():
-    raise RuntimeError("cannot reach amqp://guest:hunter2@broker/\\nsecond line")
-
-app = Application(sa.create_engine("sqlite:///shop.db"), metadata=sa.MetaData(), events=[Paid])
-
-@app.subscriber("printer")
-def on_paid(event: Paid) -> None:
-    print("handled", event.aggregate_id, flush=True)
-
-class Shop(Application):
-    def __init__(self, engine=app.engine):
-        super().__init__(engine, metadata=sa.MetaData(), events=[Paid])
-
-def create_on(engine):
-    return Shop(engine)
-
-def injected():
-    return create_on(app.engine)
-
-injected.__wrapped__ = create_on  # as with a decorator that supplies the arguments
-
-def __getattr__(name):
-    raise KeyError("DATABASE_URL") if name == "lazy" else AttributeError(name)
-"""
+APP = (Path(__file__).parent / "programs" / "shop.py").read_text()
 
 
 @attrs.frozen
@@ -406,7 +360,8 @@ def test_a_failing_factory_gives_one_line(cli, module):
     cli("schema --app", f"{module}:app")  # prints while it is imported
 
     cli("status --app", f"{module}:broken").assert_error(2, "RuntimeError: cannot reach")
-    cli("status --app", f"{module}:broken").assert_error(2, f"({module}.py, line 25)")
+    line = APP.partition("raise RuntimeError")[0].count("\n") + 1
+    cli("status --app", f"{module}:broken").assert_error(2, f"({module}.py, line {line})")
     cli("status --app", f"{module}:lazy").assert_error(2, "KeyError: 'DATABASE_URL'")
     cli("status --app", f"{module}.py:app").assert_error(2, "shop.app:app for shop/app.py")
     cli("dead-letters list --app", f"{module}:app").assert_error(2, "run `pragmatic-ddd status`")

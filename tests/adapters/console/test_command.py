@@ -53,13 +53,9 @@ def test_the_console_serves_on_loopback_and_never_prints_a_given_token(store):
 
 
 def test_the_console_of_an_application_lists_a_saga_without_instances(tmp_path):
-    (tmp_path / "lending.py").write_text(
-        "import sqlalchemy as sa\n"
-        "from tests.adapters.pytest_plugin.library import Base, Recall, an_app\n"
-        "app = an_app(sa.create_engine('sqlite:///lending.db'), sagas=[Recall])\n"
-        "Base.metadata.create_all(app.engine)\n"
-    )
-    with serving("--app", "lending:app", cwd=tmp_path) as (client, address):
+    app = "tests.adapters.console.programs.lending:app"
+
+    with serving("--app", app, cwd=tmp_path) as (client, address):
         home = client.get(address.replace(f"${VARIABLE}", TOKEN))
         page = client.get(home.url.join("sagas"))
 

@@ -4,13 +4,10 @@ import datetime as dt
 import logging
 import signal
 import subprocess
-import sys
-import textwrap
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 
 import attrs
 import pytest
@@ -18,7 +15,7 @@ import pytest
 from pragmatic_ddd_kafka import KafkaEventManager
 from tests.adapters.kafka.shop import OrderPaid, Topics, an_event_manager, eventually
 from tests.adapters.kafka.stage import Stage
-from tests.script import ROOT, child_environment
+from tests.script import ROOT, child_environment, command_for, needs_proc
 from tests.services.process import freeze
 from tests.services.service import Service
 
@@ -27,32 +24,6 @@ pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(120)]
 # As short as a busy machine allows: these tests wait until they are over.
 SESSION = dt.timedelta(seconds=2)
 AGGREGATES = [f"order-{number}" for number in range(12)]
-
-MEMBER = """
-    import datetime as dt
-    import logging
-    import sys
-    import threading
-    import time
-
-    from tests.adapters.kafka.shop import OrderPaid, an_event_manager
-
-    topic, group, servers, session = sys.argv[1:]
-    logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="log %(message)s")
-
-    def handle(event):
-        time.sleep(0.02)
-        # One write, so that another thread cannot log within the line.
-        print(f"done {event.aggregate_id} {event.total}\\n", end="", flush=True)
-
-    seconds = dt.timedelta(seconds=float(session))
-    manager = an_event_manager(
-        topic, bootstrap_servers=servers, consumer_group=group, session_timeout=seconds
-    )
-    manager.register_subscriber("stock", OrderPaid, handle)
-    manager.start()
-    threading.Event().wait()
-"""
 
 
 @attrs.define(eq=False)
@@ -77,12 +48,10 @@ class Member:
 
 
 @contextmanager
-def a_member(stage: Stage, folder: Path) -> Iterator[Member]:
-    script = folder / "member.py"
-    script.write_text(textwrap.dedent(MEMBER))
-    seconds = str(SESSION.total_seconds())
+def a_member(stage: Stage) -> Iterator[Member]:
+    program = "tests.adapters.kafka.programs.consumer_eviction:member"
     process = subprocess.Popen(
-        [sys.executable, str(script), stage.topic, stage.group, stage.topics.servers, seconds],
+        command_for(program, stage.topic, stage.group, stage.topics.servers, SESSION),
         cwd=ROOT,
         env=child_environment(),
         stdout=subprocess.PIPE,
@@ -127,10 +96,8 @@ def ours(stage: Stage) -> list[tuple[str, int]]:
     return [call[1:] for call in list(stage.recorded.calls)]
 
 
-def test_uncommitted_events_of_a_killed_member_are_redelivered_in_order(
-    stage: Stage, tmp_path: Path
-) -> None:
-    with a_member(stage, tmp_path) as member:
+def test_uncommitted_events_of_a_killed_member_are_redelivered_in_order(stage: Stage) -> None:
+    with a_member(stage) as member:
         stage.publish(AGGREGATES, range(20))
         member.wait_for(20)
         stage.join()
@@ -148,8 +115,9 @@ def test_uncommitted_events_of_a_killed_member_are_redelivered_in_order(
         assert list(dict.fromkeys(numbers_of(calls, of))) == list(range(20))
 
 
-def test_suspended_member_drops_its_buffered_records(stage: Stage, tmp_path: Path) -> None:
-    with a_member(stage, tmp_path) as member:
+@needs_proc
+def test_suspended_member_drops_its_buffered_records(stage: Stage) -> None:
+    with a_member(stage) as member:
         stage.publish(AGGREGATES, range(20))
         member.wait_for(20)
         freeze(member.process.pid)

@@ -21,7 +21,9 @@ from tests.adapters.kafka.shop import (
     topics_of,
     unique,
 )
-from tests.script import needs_fork, run_script
+from tests.script import needs_fork, run_program
+
+_PROGRAMS = "tests.adapters.kafka.programs.event_manager"
 
 pytestmark = pytest.mark.service("kafka")
 
@@ -146,38 +148,7 @@ def test_publishing_logs_nothing(
 def test_forked_child_needs_its_own_manager(
     topic: str,
 ) -> None:
-    setup = f"""
-        import sys
-        from pragmatic_ddd.errors import BrokerUnavailableError, InfrastructureError
-        from pragmatic_ddd.ports import Receipt
-        from tests.adapters.kafka.shop import a_stored_event, an_event_manager
-        from tests.forked import exit_codes, in_child
-        topic = {topic!r}
-    """
-    body = """
-        manager = an_event_manager(topic)
-        manager.start()
-        print(manager.publish_stored(a_stored_event()).text)
-
-        def in_the_child():
-            try:
-                manager.publish_stored(a_stored_event())
-            except BrokerUnavailableError as error:
-                assert "fork" in str(error), error
-            else:
-                raise AssertionError("it was sent")
-            (answer,) = manager.publish_many([a_stored_event()])
-            assert isinstance(answer, BrokerUnavailableError), answer
-            manager.shutdown()
-            with an_event_manager(topic) as mine:
-                assert mine.publish_stored(a_stored_event()).text
-
-        assert exit_codes([in_child(in_the_child)]) == [0]
-        print(manager.publish_stored(a_stored_event()).text)
-        manager.shutdown()
-    """
-
-    done = run_script(setup, body, timeout_seconds=60)
+    done = run_program(f"{_PROGRAMS}:publish_in_a_forked_child", topic, timeout_seconds=60)
 
     assert done.returncode == 0, done.stderr
     first, last = done.stdout.split()
@@ -188,53 +159,12 @@ def test_forked_child_needs_its_own_manager(
 @needs_fork
 def test_forked_child_exits_normally(topic: str) -> None:
     """The client's threads are not there in a child, which may not wait for them."""
-    setup = f"""
-        import gc
-        import os
-        import signal
-        import sys
-        from tests.adapters.kafka.shop import OrderPaid, a_stored_event, an_event_manager, unique
-        manager = an_event_manager({topic!r}, consumer_group=unique("shop"))
-        manager.register_subscriber("stock", OrderPaid, print)
-        manager.start()
-        manager.publish_stored(a_stored_event(event_type="shop.warm-up"))
-    """
-    body = """
-        children = []
-        for number in range(4):
-            child = os.fork()
-            if not child:
-                signal.alarm(20)
-                if number % 2:
-                    manager.shutdown()
-                del manager
-                gc.collect()
-                sys.exit(7)
-            children.append(child)
-        codes = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
-        assert codes == [7] * 4, codes
-        assert manager.publish_stored(a_stored_event(event_type="shop.warm-up"))
-        manager.shutdown()
-    """
-
-    done = run_script(setup, body, timeout_seconds=60)
+    done = run_program(f"{_PROGRAMS}:exit_in_forked_children", topic, timeout_seconds=60)
 
     assert done.returncode == 0, done.stderr
 
 
 def test_process_exits_without_a_shutdown(topic: str) -> None:
-    setup = f"""
-        import sys
-        from tests.adapters.kafka.shop import OrderPaid, a_stored_event, an_event_manager, unique
-        manager = an_event_manager({topic!r}, consumer_group=unique("shop"))
-    """
-    body = """
-        manager.register_subscriber("stock", OrderPaid, print)
-        manager.start()
-        print(manager.publish_stored(a_stored_event()).text)
-        sys.exit(3)
-    """
-
-    done = run_script(setup, body, timeout_seconds=30)
+    done = run_program(f"{_PROGRAMS}:exit_without_shutdown", topic, timeout_seconds=30)
 
     assert done.returncode == 3, done.stderr

@@ -4,13 +4,10 @@ import gc
 import logging
 import os
 import signal
-import subprocess
-import sys
 import threading
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -37,6 +34,7 @@ from tests.adapters.local.shop import (
     a_stored,
     failing,
 )
+from tests.script import run_program
 
 AT_ONCE = dt.timedelta()
 AN_HOUR = dt.timedelta(hours=1)
@@ -370,27 +368,11 @@ def test_a_forked_process_cannot_publish_and_shuts_down_immediately() -> None:
 
 
 def test_delayed_calls_run_at_interpreter_exit() -> None:
-    program = """
-from pragmatic_ddd.ports import Delivery
-from tests.adapters.local.shop import OrderPaid, a_payment
-from tests.adapters.local.test_thread_pool_event_manager import AN_HOUR, a_manager
-
-manager = a_manager(delay=AN_HOUR)
-manager.register_subscriber(
-    "later", OrderPaid, lambda event: print(event.total), delivery=Delivery.DELAYED
-)
-manager.start()
-manager.publish(a_payment(7))
-"""
-    ended = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=Path(__file__).parents[3],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
+    ended = run_program(
+        "tests.adapters.local.programs.thread_pool_event_manager:exit_with_a_delayed_call"
     )
 
+    assert ended.returncode == 0, ended.stderr
     assert ended.stdout == "7\n"
     at_start, at_shutdown = ended.stderr.splitlines()
     assert "runs early at shutdown" in at_start

@@ -2,7 +2,6 @@
 
 import functools
 import resource
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, TextFormat, ValueCodecs
+from tests.script import run_program
 
 MIB = 1024 * 1024
 
@@ -130,13 +130,8 @@ def reject_under_memory_cap():
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and RLIMIT_AS")
 def test_invalid_and_oversized_events_are_rejected_under_a_memory_cap():
-    code = f"import {__name__} as tests; tests.reject_under_memory_cap()"
-    child = subprocess.run(
-        [sys.executable, "-c", code],
-        cwd=Path(__file__).parents[3],
-        capture_output=True,
-        text=True,
-        check=False,
+    child = run_program(
+        "tests.adapters.orjson.test_limits:reject_under_memory_cap", timeout_seconds=110
     )
 
     assert child.returncode == 0, child.stderr[-2000:]

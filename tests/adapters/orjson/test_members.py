@@ -2,8 +2,6 @@
 
 import datetime as dt
 import enum
-import subprocess
-import sys
 from decimal import Decimal
 from typing import Annotated, Generic, Literal, NotRequired, Required, TypedDict, TypeVar
 
@@ -18,6 +16,7 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError, EventTypeError
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from tests.script import run_program
 
 T = TypeVar("T")
 NOON = dt.datetime(2026, 1, 2, 12, tzinfo=dt.UTC)
@@ -272,5 +271,6 @@ def test_a_snapshot_shares_nothing_mutable_with_a_frozen_model():
 
 
 def test_the_serializer_does_not_import_pydantic():
-    code = "import sys, pragmatic_ddd_orjson; sys.exit('pydantic' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+    done = run_program("tests.adapters.orjson.programs.members:import_the_serializer")
+
+    assert done.returncode == 0, done.stderr

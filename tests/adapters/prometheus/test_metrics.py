@@ -18,9 +18,11 @@ from pragmatic_ddd_sqlalchemy import outbox_message
 from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database
 from tests.benchmarks.publisher import NoPublisher
 from tests.databases import EVERY_DATABASE, OutboxDatabase
-from tests.script import needs_fork, run_script
+from tests.script import needs_fork, run_program
 from tests.unit.application.outbox.builders import a_claim
 from tests.waiting import eventually
+
+_PROGRAMS = "tests.adapters.prometheus.programs.metrics"
 
 _MINUTE = dt.timedelta(minutes=1)
 
@@ -204,25 +206,9 @@ def test_the_gauges_of_a_removed_subscriber_disappear(metrics):
 
 @needs_fork
 def test_multiprocess_mode_resets_a_removed_subscriber_of_an_exited_process(tmp_path):
-    script = """
-        import datetime as dt, os
-        from pragmatic_ddd.ports.deliveries import SubscriberBacklog
-        from pragmatic_ddd_prometheus import PrometheusMetrics
-
-        metrics = PrometheusMetrics()
-        state = dict(group="shop", pending=0, retrying=0, oldest_pending_age=dt.timedelta())
-        for failed, names in [(9, ["kept", "removed"]), (5, ["kept"])]:
-            if os.fork() == 0:
-                state.update(failed=failed, paused=True)
-                backlogs = [SubscriberBacklog(name=one, **state) for one in names]
-                metrics.subscriber_backlogs("shop", backlogs)
-                os._exit(0)
-            os.wait()
-        print(metrics.exposition()[0].decode())
-    """
     variables = {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
 
-    done = run_script("", script, timeout_seconds=60, variables=variables)
+    done = run_program(f"{_PROGRAMS}:remove_a_subscriber", timeout_seconds=60, variables=variables)
 
     assert done.stderr == ""
     assert sorted(samples(done.stdout, "subscriber_backlog", state="failed")) == [0, 5]
@@ -231,29 +217,9 @@ def test_multiprocess_mode_resets_a_removed_subscriber_of_an_exited_process(tmp_
 
 @needs_fork
 def test_multiprocess_mode_adds_counters_and_reports_the_latest_backlog(tmp_path):
-    script = """
-        import datetime as dt, os
-        from prometheus_client import CollectorRegistry
-        from pragmatic_ddd.ports import Backlog, PublishPath
-        from pragmatic_ddd_prometheus import PrometheusMetrics
-
-        metrics = PrometheusMetrics()
-        metrics.published("paid", PublishPath.EAGER)
-        for pending in (9, 5):
-            if os.fork() == 0:
-                for one in (metrics, PrometheusMetrics(CollectorRegistry()), metrics):
-                    one.published("paid", PublishPath.EAGER)
-                age = dt.timedelta()
-                backlog = Backlog(pending=pending, processing=0, failed=0, oldest_unsent_age=age)
-                metrics.backlog(backlog)
-                metrics.relay_round_finished()
-                os._exit(0)
-            os.wait()
-        print(metrics.exposition()[0].decode())
-    """
     variables = {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
 
-    done = run_script("", script, timeout_seconds=60, variables=variables)
+    done = run_program(f"{_PROGRAMS}:count_in_three_processes", variables=variables)
 
     assert done.stderr == ""
     assert samples(done.stdout, "sends_total", result="success") == [7]

@@ -1,12 +1,10 @@
 """``assert_events``, and what loading the plugin imports."""
 
-import subprocess
-import sys
-
 import pytest
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd_pytest import assert_events
+from tests.script import run_program
 
 
 class Credited(DomainEvent, name="tester.credited"):
@@ -70,16 +68,6 @@ def test_expected_must_be_a_list_of_events(expected):
 
 
 def test_the_plugin_imports_the_library_only_on_use_and_works_with_the_core_alone():
-    program = """
-import sys
-sys.modules.update(sqlalchemy=None, punq=None, orjson=None)
-import pragmatic_ddd_pytest
-assert "pragmatic_ddd" not in sys.modules
-pragmatic_ddd_pytest.assert_events([], [])
-pragmatic_ddd_pytest.OutboxTester
-"""
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=False
-    )
+    done = run_program("tests.adapters.pytest_plugin.programs.assertions:use_without_extras")
 
     assert 'pip install "pragmatic-ddd[app]"' in done.stderr.splitlines()[-1], done.stderr

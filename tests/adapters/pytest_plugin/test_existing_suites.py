@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import datetime as dt
+import shutil
 import subprocess
 import sys
 import threading
 import warnings
+from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -337,79 +339,15 @@ def test_a_handler_with_allow_commit_may_commit(file_engine, prepare_sqlite, rol
     assert parcels(file_engine) == ([] if rolls_back else ["o-1"])
 
 
-_SERVICE = """
-import sqlalchemy as sa
-from pragmatic_ddd_app import Application, Job, Router, enqueue
-
-class Greet(Job, name="tester.greet"): ...
-
-router = Router()
-greeted = []
-
-@router.subscriber("greeting")
-def greet(job: Greet):
-    greeted.append(job.aggregate_id)
-
-engine = sa.create_engine("sqlite:///club.db")
-metadata = sa.MetaData()
-app = Application(engine, metadata=metadata, events=[], routers=[router], durable=True)
-metadata.create_all(engine)
-
-def join(name):
-    with app.session() as session, session.begin():
-        enqueue(session, Greet(aggregate_id=name))
-"""
-
-_PYTEST_SUITE = """
-import pytest
-
-@pytest.fixture(scope="module", autouse=True)
-def client():
-    with app:
-        yield
-
-@pytest.fixture
-def connection():  # it holds SQLite's write lock until after the tester's teardown
-    with engine.connect() as connection:
-        yield connection
-
-def test_with_the_tester(connection, outbox_tester):
-    outbox = outbox_tester(app)
-    connection.begin()
-    outbox.join(connection)
-    join("ann")
-    assert greeted == []
-    outbox.deliver()
-    assert greeted == ["ann"]
-
-def test_without_it():
-    join("bob")
-    assert app.wait_until_idle()
-    assert greeted == ["ann", "bob"]
-"""
-
-_UNITTEST_SUITE = """
-import sys
-import unittest
-
-sys.modules["pytest"] = None  # as if it were not installed
-from pragmatic_ddd_pytest import OutboxTester, assert_events
-
-class GreetingTest(unittest.TestCase):
-    def test_a_member_is_greeted(self):
-        outbox = self.enterContext(OutboxTester(app))
-        join("ann")
-        assert_events(outbox.deliver(), [Greet(aggregate_id="ann")])
-"""
-
-
 @pytest.mark.parametrize(
-    ("runner", "suite", "summary"),
-    [("pytest", _PYTEST_SUITE, "2 passed"), ("unittest", _UNITTEST_SUITE, "Ran 1 test")],
+    ("runner", "summary"),
+    [("pytest", "2 passed"), ("unittest", "Ran 1 test")],
     ids=["pytest", "unittest"],
 )
-def test_a_whole_suite_passes(runner, suite, summary, tmp_path):
-    (tmp_path / "test_club.py").write_text(_SERVICE + suite)
+def test_a_whole_suite_passes(runner, summary, tmp_path):
+    shutil.copy(
+        Path(__file__).parent / "programs" / f"{runner}_suite.py", tmp_path / "test_club.py"
+    )
 
     done = subprocess.run(
         [sys.executable, "-m", runner, "test_club.py"],

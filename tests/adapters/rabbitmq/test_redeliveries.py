@@ -13,34 +13,13 @@ from pragmatic_ddd_rabbitmq import RabbitMqConfig
 from pragmatic_ddd_rabbitmq.messages import outgoing
 from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager, an_order_paid, stored
 from tests.dead_letter_queues import ids_of, no_progress
-from tests.script import run_script
+from tests.script import run_program
 from tests.tcp_gate import TcpGate
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 
 _TIMEOUT = dt.timedelta(seconds=30)
-_CRASHING_CONSUMER = """
-import os, signal, threading
-from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager, dt
-
-def handle(event):
-    if event.aggregate_id == "poison":
-        os.kill(os.getpid(), signal.SIGKILL)
-
-events = an_event_manager(
-    os.environ["EXCHANGE"],
-    url=os.environ["URL"],
-    consumer_group=os.environ["GROUP"],
-    max_attempts=int(os.environ["ATTEMPTS"]),
-    consumer_threads=1,
-    connect_timeout=dt.timedelta(seconds=30),
-    confirm_timeout=dt.timedelta(seconds=30),
-)
-events.register_subscriber("stock", OrderPaid, handle)
-events.start()
-threading.Event().wait(30)
-"""
 
 
 def a_consumer(space, handler=print, **changes):
@@ -72,7 +51,9 @@ def crash(space, *, max_attempts):
         "URL": space.client.url,
         "ATTEMPTS": str(max_attempts),
     }
-    done = run_script("", _CRASHING_CONSUMER, timeout_seconds=60, variables=variables)
+    done = run_program(
+        "tests.adapters.rabbitmq.programs.redeliveries:crash_on_poison", variables=variables
+    )
     assert done.returncode == -signal.SIGKILL, done.stderr
 
 

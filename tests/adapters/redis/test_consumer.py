@@ -11,6 +11,7 @@ import redis
 from pragmatic_ddd_redis import RedisStreamsEventManager
 from tests.adapters.redis.consumer_process import a_consumer, eventually, recorded
 from tests.adapters.redis.shop import OrderPaid, an_event_manager, entries, forget, unique
+from tests.script import needs_proc
 from tests.services.process import freeze
 
 pytestmark = pytest.mark.service("redis")
@@ -137,6 +138,7 @@ def test_a_killed_member_is_replaced_and_no_aggregate_is_out_of_order(
     assert duplicates <= _PARTITIONS  # what it had in hand in each of its streams
 
 
+@needs_proc
 def test_a_member_that_resumes_after_a_suspension_stops_reading(
     client: "redis.Redis",
     topic: str,

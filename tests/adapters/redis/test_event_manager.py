@@ -25,7 +25,7 @@ from tests.adapters.redis.shop import (
     unique,
     url_at,
 )
-from tests.script import needs_fork, run_script
+from tests.script import needs_fork, run_program
 from tests.services.disposable import disposable
 from tests.services.service import Service
 from tests.tcp_gate import TcpGate
@@ -242,38 +242,7 @@ def _wait_for_text(caplog: pytest.LogCaptureFixture, text: str) -> None:
 
 @needs_fork
 def test_a_forked_child_cannot_use_what_its_parent_has_started() -> None:
-    setup = """
-    from pragmatic_ddd.errors import BrokerUnavailableError
-    from tests.adapters.redis.shop import a_stored_event, an_event_manager, unique
-    from tests.forked import exit_codes, in_child
-
-    topic = unique("forked")
-
-    def refuses():
-        try:
-            manager.publish_stored(a_stored_event())
-        except BrokerUnavailableError as error:
-            assert "forked" in str(error), error
-        else:
-            raise AssertionError("it was published over the parent's connection")
-        (answer,) = manager.publish_many([a_stored_event()])
-        assert isinstance(answer, BrokerUnavailableError), answer
-        manager.shutdown()
-
-    def starts_its_own():
-        with an_event_manager(topic) as own:
-            assert own.publish_stored(a_stored_event()).text
-    """
-    body = """
-    with an_event_manager(topic) as manager:
-        manager.publish_stored(a_stored_event())
-        assert exit_codes([in_child(refuses), in_child(starts_its_own)]) == [0, 0]
-        assert manager.publish_stored(a_stored_event()).text
-        manager._connections.execute("DEL", topic)
-    print("well")
-    """
-
-    done = run_script(setup, body, timeout_seconds=60)
+    done = run_program("tests.adapters.redis.programs.event_manager:publish_in_forked_children")
 
     assert done.stdout == "well\n", done.stderr
 

@@ -11,20 +11,13 @@ from pragmatic_ddd_rocketmq import client
 from pragmatic_ddd_rocketmq.client import LIBRARY_VARIABLE, load_native_library
 from pragmatic_ddd_rocketmq.errors import NativeLibraryError
 from tests import servers
-from tests.adapters.rocketmq import child
+from tests.script import run_program
+
+_PROGRAMS = "tests.adapters.rocketmq.programs.client"
 
 needs_library = pytest.mark.skipif(
     servers.rocketmq_library() is None, reason="needs librocketmq; fetch it with: make services"
 )
-
-LOAD_A_FILE = """
-from pathlib import Path
-from pragmatic_ddd_rocketmq.client import load_native_library
-try:
-    load_native_library(Path(os.environ["FILE"]))
-except Exception as error:
-    print(type(error).__name__, error)
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -47,18 +40,7 @@ def test_the_environment_names_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_missing_library_error_says_what_to_install(tmp_path: Path) -> None:
-    result = child.run(
-        """
-        import ctypes.util
-        ctypes.util.find_library = lambda name: None
-        from pragmatic_ddd_rocketmq.client import load_native_library
-        try:
-            load_native_library()
-        except Exception as error:
-            print(type(error).__name__, error)
-        """,
-        environment={LIBRARY_VARIABLE: ""},
-    )
+    result = run_program(f"{_PROGRAMS}:load_without_a_library", variables={LIBRARY_VARIABLE: ""})
 
     assert (
         "NativeLibraryError rocketmq dynamic library not found; install Apache's" in result.stdout
@@ -69,7 +51,7 @@ def test_invalid_library_file_cannot_be_loaded(tmp_path: Path) -> None:
     broken = tmp_path / "librocketmq.so"
     broken.write_text("not a library")
 
-    result = child.run(LOAD_A_FILE, environment={"FILE": str(broken)})
+    result = run_program(f"{_PROGRAMS}:load_a_file", variables={"FILE": str(broken)})
 
     assert "NativeLibraryError cannot load librocketmq" in result.stdout
     assert "rocketmq-client-cpp" in result.stdout
@@ -82,24 +64,14 @@ def test_wrong_library_is_detected(tmp_path: Path) -> None:
     source.write_text("int CreateMessage(void) { return 0; }")
     subprocess.run(["cc", "-shared", "-o", str(other), str(source)], check=True)
 
-    result = child.run(LOAD_A_FILE, environment={"FILE": str(other)})
+    result = run_program(f"{_PROGRAMS}:load_a_file", variables={"FILE": str(other)})
 
     assert "NativeLibraryError" in result.stdout
     assert "too old or not RocketMQ's C++ client" in result.stdout
 
 
 def test_unsupported_platform_is_reported() -> None:
-    result = child.run(
-        """
-        from pathlib import Path
-        sys.platform = "win32"
-        from pragmatic_ddd_rocketmq.client import load_native_library
-        try:
-            load_native_library()
-        except Exception as error:
-            print(type(error).__name__, error)
-        """
-    )
+    result = run_program(f"{_PROGRAMS}:load_on_windows")
 
     assert "NativeLibraryError rocketmq-python does not support Windows" in result.stdout
 
@@ -126,18 +98,7 @@ def test_conflicting_client_is_reported(
 
 
 def test_without_the_python_package_the_extra_is_named() -> None:
-    result = child.run(
-        """
-        import importlib.util
-        sys.modules["rocketmq"] = None
-        from pragmatic_ddd_rocketmq import client
-        try:
-            client.load_native_library()
-        except Exception as error:
-            print(type(error).__name__, error)
-        """,
-        environment={LIBRARY_VARIABLE: ""},
-    )
+    result = run_program(f"{_PROGRAMS}:load_without_the_package", variables={LIBRARY_VARIABLE: ""})
 
     assert "NativeLibraryError" in result.stdout
     assert "pip install 'pragmatic-ddd[rocketmq]'" in result.stdout
@@ -153,21 +114,7 @@ def test_log_folder_that_cannot_be_created_is_reported(tmp_path: Path) -> None:
 
 @needs_library
 def test_a_library_that_was_loaded_before_is_returned_again() -> None:
-    result = child.run(
-        """
-        from pathlib import Path
-        import ctypes.util
-        import logging
-        logging.basicConfig(format="%(message)s", stream=sys.stdout)
-        original = ctypes.util.find_library
-        first = a_library()
-        from pragmatic_ddd_rocketmq.client import load_native_library
-        assert load_native_library() is first
-        assert load_native_library(Path("/another.so")) is first
-        assert ctypes.util.find_library is original
-        print(first.version is not None)
-        """
-    )
+    result = run_program(f"{_PROGRAMS}:load_twice")
 
     assert "/another.so is not used" in result.stdout
     assert result.stdout.splitlines()[-1] == "True", result.stderr
@@ -176,19 +123,7 @@ def test_a_library_that_was_loaded_before_is_returned_again() -> None:
 @needs_library
 def test_log_folder_is_created_and_used(tmp_path: Path) -> None:
     folder = tmp_path / "deep" / "logs"
-    result = child.run(
-        """
-        from pathlib import Path
-        from pragmatic_ddd_rocketmq.client import load_native_library
-        library = load_native_library(a_config().library_path, Path(os.environ["FOLDER"]))
-        from pragmatic_ddd_rocketmq.producer import NativeProducer
-        producer = NativeProducer(library=library, name_servers=name_servers(), group="logs",
-                                  send_timeout=timedelta(seconds=3))
-        producer.start()
-        producer.close(within=timedelta(seconds=3))
-        """,
-        environment={"FOLDER": str(folder)},
-    )
+    result = run_program(f"{_PROGRAMS}:write_logs", variables={"FOLDER": str(folder)})
 
     assert result.returncode == 0, result.stderr
     assert list(folder.glob("*.log*"))

@@ -14,7 +14,7 @@ from pragmatic_ddd_rocketmq import consumer as consumer_module
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
-from tests.adapters.rocketmq import child
+from tests import child
 from tests.adapters.rocketmq.letters import ids, no_progress, plant
 from tests.adapters.rocketmq.shop import (
     OrderPaid,
@@ -78,15 +78,9 @@ def test_a_consumer_with_valid_credentials_consumes(cluster, settings, client):
     settings |= {"consumer": client}
     topic = unique("events")
     cluster.create_topic(topic, "broker-b")
-    script = f"""
-        events = an_event_manager({topic!r}, consumer_group=unique("warehouse"), **{settings!r})
-        events.register_subscriber("show", OrderPaid, lambda event: print("total", event.total))
-        events.start()
-        warm_up(events)
-        events.publish(OrderPaid(aggregate_id="order-1", total=7))
-        sys.stdin.readline()
-    """
-    with child.started(script) as consumer:
+    with child.started(
+        "tests.adapters.rocketmq.programs.cluster:consume", topic, settings
+    ) as consumer:
         consumer.wait_for_line("total 7")
 
     assert "denied" not in "".join(consumer.output)

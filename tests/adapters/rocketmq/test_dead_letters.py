@@ -3,9 +3,8 @@
 import pytest
 
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
-from tests.adapters.rocketmq import child
+from tests import child
 from tests.adapters.rocketmq.shop import OrderPaid, unique
-from tests.adapters.rocketmq.test_consumer_subscribers import a_consumer
 from tests.adapters.rocketmq.unreadable_messages import (
     assert_all_are_dead_letters,
     dead_letters,
@@ -14,9 +13,9 @@ from tests.adapters.rocketmq.unreadable_messages import (
 )
 from tests.services.admin import create_topic
 
-pytestmark = pytest.mark.service("rocketmq")
+_PROGRAMS = "tests.adapters.rocketmq.programs.consumer_subscribers"
 
-_WIRING = 'events.register_subscriber("show", OrderPaid, lambda event: say("paid", event.total))'
+pytestmark = pytest.mark.service("rocketmq")
 
 
 @pytest.fixture
@@ -28,7 +27,7 @@ def group():
 
 @pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
 def test_any_message_can_be_dead_lettered(topic, group, client):
-    with child.started(a_consumer(topic, _WIRING, group=group, consumer=client)) as consumer:
+    with child.started(f"{_PROGRAMS}:show_totals", topic, group, client) as consumer:
         consumer.wait_for_line("started")
         send_unreadable_messages(topic, OrderPaid.event_type)
         consumer.wait_for_line("paid 7")
@@ -38,11 +37,8 @@ def test_any_message_can_be_dead_lettered(topic, group, client):
 
 @pytest.mark.slow
 def test_a_library_without_the_cpp_accessor_keeps_the_body_up_to_its_first_nul(topic, group):
-    wiring = f"""{_WIRING}
-from pragmatic_ddd_rocketmq import messages
-messages._GET_BODY = "missing"
-"""
-    with child.started(a_consumer(topic, wiring, group=group)) as consumer:
+    program = f"{_PROGRAMS}:show_totals_without_the_cpp_accessor"
+    with child.started(program, topic, group) as consumer:
         consumer.wait_for_line("started")
         send_raw(topic, OrderPaid.event_type, "nul", b"a\0b")
 

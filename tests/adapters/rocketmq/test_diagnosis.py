@@ -6,9 +6,9 @@ import socket
 import pytest
 
 from tests import servers
-from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import an_event_manager, unique
 from tests.adapters.rocketmq.stand_in import renaming_name_server
+from tests.script import run_program
 from tests.services import remoting
 from tests.services.rocketmq import broker_port
 from tests.waiting import holds
@@ -64,12 +64,9 @@ def test_a_topic_that_is_paused_to_add_queues_is_not_simply_opened():
 
 
 def test_a_consumer_that_cannot_use_the_library_is_reported():
-    script = """
-        print(an_event_manager("events", library="none.so").diagnose_consumer())
-        print(an_event_manager("events", library="none.so", consumer="native").diagnose_consumer())
-    """
 
-    builtin, native = child.run(script).stdout.splitlines()
+    done = run_program("tests.adapters.rocketmq.programs.diagnosis:diagnose_without_a_library")
+    builtin, native = done.stdout.splitlines()
 
     assert builtin == "[]"
     assert "no librocketmq at none.so" in native

@@ -7,8 +7,7 @@ import pytest
 
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
-from tests import servers
-from tests.adapters.rocketmq import child
+from tests import child, servers
 from tests.adapters.rocketmq.earlier_events import expire_stored_events, wait_until_stored
 from tests.adapters.rocketmq.shop import OrderPaid, a_config, an_event_manager, unique
 from tests.services.admin import create_topic
@@ -25,16 +24,9 @@ def _publish(topic, totals, name_server):
 
 def _consume(topic, group, name_server):
     """Start a consumer, publish the total 99, and return its output and the totals it handled."""
-    script = f"""
-        import logging
-        logging.basicConfig(level=logging.INFO)
-        events = an_event_manager({topic!r}, consumer_group={group!r}, name_server={name_server!r})
-        events.register_subscriber("show", OrderPaid, lambda event: print("total", event.total))
-        events.start()
-        print("started")
-        sys.stdin.readline()
-    """
-    with child.started(script) as consumer:
+    with child.started(
+        "tests.adapters.rocketmq.programs.new_group:consume", topic, group, name_server
+    ) as consumer:
         consumer.wait_for_line("started")
         _publish(topic, [99], name_server)
         consumer.wait_for_line("total 99")

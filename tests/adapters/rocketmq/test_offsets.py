@@ -6,7 +6,7 @@ from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq_remoting.connection import request
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode
-from tests.adapters.rocketmq import child
+from tests import child
 from tests.adapters.rocketmq.shop import (
     OrderPaid,
     a_config,
@@ -34,14 +34,9 @@ def stored_offset(group, topic, queue):
 def test_start_stores_an_offset_for_every_queue_of_a_new_group(client):
     topic, group = unique("events"), unique("warehouse")
     create_topic(topic, 3)
-    script = f"""
-        events = an_event_manager({topic!r}, consumer={client!r}, consumer_group={group!r})
-        events.register_subscriber("show", OrderPaid, print)
-        events.start()
-        print("started")
-        sys.stdin.readline()
-    """
-    with child.started(script) as consumer:
+    with child.started(
+        "tests.adapters.rocketmq.programs.offsets:consume", topic, client, group
+    ) as consumer:
         consumer.wait_for_line("started")
 
         assert [stored_offset(group, topic, queue) for queue in range(3)] == ["0", "0", "0"]

@@ -16,9 +16,11 @@ from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError, Rocke
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq.topology import NameServers
-from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.heap import COUNTED, needs_a_counted_heap
 from tests.adapters.rocketmq.shop import a_library, a_message, name_servers, unique, warm_up
+from tests.script import needs_proc, run_program
+
+_PROGRAMS = "tests.adapters.rocketmq.programs.producer"
 
 pytestmark = pytest.mark.service("rocketmq")
 
@@ -148,34 +150,10 @@ def test_send_after_shutdown_is_rejected() -> None:
     assert producer.close(within=A_WHILE)
 
 
+@needs_proc
 def test_closed_producer_stays_connected_and_is_reused() -> None:
     """Shutting a producer down may end the process; one more for each start would be too many."""
-    result = child.run(
-        """
-        from pragmatic_ddd_rocketmq.producer import NativeProducer
-        def a_running_producer(group="shop"):
-            producer = NativeProducer(library=a_library(), name_servers=name_servers(),
-                                      group=group, send_timeout=timedelta(seconds=3))
-            producer.start()
-            warm_up(producer, topic)
-            return producer
-        def threads():
-            return len(os.listdir("/proc/self/task"))
-        topic = unique("again")
-        producer = a_running_producer()
-        running = threads()
-        producer.close(within=timedelta(seconds=5))
-        before = threads()
-        print(running - before <= 1)  # but for its helper's
-        for _ in range(20):
-            a_running_producer().close(within=timedelta(seconds=5))
-        print(threads() - before <= 1)  # a helper's own ends a little later
-        one, other = a_running_producer(), a_running_producer()
-        print(one._started is other._started, threads() - before > 5)
-        one.close(within=timedelta(seconds=5))
-        print(a_running_producer("another")._started.settings.group)
-        """
-    )
+    result = run_program(f"{_PROGRAMS}:count_threads")
 
     assert result.returncode == 0, result.stderr
     assert result.stdout.split() == ["True", "True", "False", "True", "another"]
@@ -205,21 +183,9 @@ def test_a_log_folder_that_cannot_be_written_is_named_with_the_setting(tmp_path:
     """The library writes log files by itself, and does not start where it cannot."""
     file = tmp_path / "file"
     file.touch()
-    result = child.run(
-        """
-        from pragmatic_ddd_rocketmq.client import load_native_library
-        from pragmatic_ddd_rocketmq.producer import NativeProducer
-        producer = NativeProducer(library=load_native_library(a_config().library_path),
-                                  name_servers=name_servers(), group="shop",
-                                  send_timeout=timedelta(seconds=3))
-        for _ in range(2):
-            try:
-                producer.start()
-            except Exception as error:
-                print(type(error).__name__, error)
-        print(producer.close(within=timedelta(seconds=1)))
-        """,
-        environment={LOG_FOLDER_VARIABLE: str(file / "logs")},
+    result = run_program(
+        f"{_PROGRAMS}:start_without_a_log_folder",
+        variables={LOG_FOLDER_VARIABLE: str(file / "logs")},
     )
 
     assert result.returncode == 0, result.stderr
@@ -293,29 +259,7 @@ def test_closing_waits_for_sends_in_flight() -> None:
 
 def test_a_topic_that_offers_no_queue_does_not_end_the_process() -> None:
     """The library would read the selected one from an empty list; it takes the default route."""
-    result = child.run(
-        """
-        from tests.services import remoting
-        from tests.services.admin import create_topic
-        from tests.services.remoting import RequestCode
-        from tests.services.rocketmq import broker_port
-        from pragmatic_ddd_rocketmq.producer import NativeProducer
-        topic = unique("read-only")
-        create_topic(topic)
-        remoting.request(broker_port(), RequestCode.UPDATE_AND_CREATE_TOPIC, {
-            "topic": topic, "defaultTopic": "TBW102", "readQueueNums": "4",
-            "writeQueueNums": "0", "perm": "4", "topicFilterType": "SINGLE_TAG",
-            "topicSysFlag": "0", "order": "false"})
-        time.sleep(1)
-        producer = NativeProducer(library=a_library(), name_servers=name_servers(), group="shop",
-                                  send_timeout=timedelta(seconds=3))
-        producer.start()
-        try:
-            print("stored", producer.send(a_message(topic=topic)))
-        except Exception as error:
-            print(type(error).__name__, error)
-        """
-    )
+    result = run_program(f"{_PROGRAMS}:send_to_a_read_only_topic")
 
     assert result.returncode == 0, result.stderr
     assert result.stdout.split()[0] in {"stored", "NotConfirmedError"}
@@ -324,33 +268,7 @@ def test_a_topic_that_offers_no_queue_does_not_end_the_process() -> None:
 @needs_a_counted_heap
 @pytest.mark.slow
 def test_memory_stays_flat_over_many_sends() -> None:
-    result = child.run(
-        """
-        from pragmatic_ddd_rocketmq.producer import NativeProducer
-        from tests.adapters.rocketmq.heap import allocated_bytes
-        producer = NativeProducer(library=a_library(), name_servers=name_servers(), group="shop",
-                                  send_timeout=timedelta(seconds=3))
-        producer.start()
-        topic = unique("memory")
-        warm_up(producer, topic)
-        body = b"x" * 1000
-        def send(count):
-            for number in range(count):
-                producer.send(a_message(topic=topic, body=body, sharding_key=f"o-{number}",
-                                        properties={"tenant": "acme"}))
-        def run(count):
-            threads = [threading.Thread(target=send, args=(count // 4,)) for _ in range(4)]
-            for thread in threads: thread.start()
-            for thread in threads: thread.join()
-        run(2_000)
-        before = allocated_bytes()
-        run(2_000)
-        print(allocated_bytes() - before)
-        producer.close(within=timedelta(seconds=5))
-        """,
-        timeout=90,
-        environment=COUNTED,
-    )
+    result = run_program(f"{_PROGRAMS}:measure_memory", timeout_seconds=90, variables=COUNTED)
 
     assert result.returncode == 0, result.stderr
     assert int(result.stdout) < 2_000 * 64  # an undestroyed message would be more than 1 kB
@@ -358,34 +276,7 @@ def test_memory_stays_flat_over_many_sends() -> None:
 
 def test_a_signal_handler_that_raises_during_a_send_does_not_end_the_process() -> None:
     """Within the native call only the main thread would run it, in the middle of the selector."""
-    result = child.run(
-        """
-        from pragmatic_ddd_rocketmq.producer import NativeProducer
-        class Interrupt(Exception): pass
-        def interrupt(*_): raise Interrupt
-        producer = NativeProducer(library=a_library(), name_servers=name_servers(), group="shop",
-                                  send_timeout=timedelta(seconds=3))
-        producer.start()
-        topic = unique("signals")
-        warm_up(producer, topic)
-        producer.send(a_message(topic=topic))
-        signal.signal(signal.SIGALRM, interrupt)
-        interrupted = 0
-        end = time.monotonic() + 4
-        while interrupted < 3000 and time.monotonic() < end:
-            try:
-                try:
-                    signal.setitimer(signal.ITIMER_REAL, 0.0002)
-                    producer.send(a_message(topic=topic))
-                finally:
-                    signal.setitimer(signal.ITIMER_REAL, 0)
-            except Interrupt:
-                interrupted += 1
-        signal.signal(signal.SIGALRM, signal.SIG_IGN)
-        print("interrupted", interrupted > 10)
-        print(producer.close(within=timedelta(seconds=5)))
-        """
-    )
+    result = run_program(f"{_PROGRAMS}:interrupt_sends")
 
     assert result.returncode == 0, result.stderr
     assert result.stdout.split() == ["interrupted", "True", "True"]

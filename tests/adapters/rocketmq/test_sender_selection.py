@@ -9,16 +9,11 @@ from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.wiring.brokers import broker_at
 from pragmatic_ddd_rocketmq import RocketMqConfig
-from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.letters import plant
 from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager, unique
+from tests.script import run_program
 from tests.services.admin import create_topic
 from tests.services.rocketmq_messages import stored_messages
-
-_WITHOUT_CLIENT = """
-import sys
-sys.modules["rocketmq"] = None
-"""
 
 
 @pytest.mark.parametrize(
@@ -70,51 +65,13 @@ def test_without_the_client_it_publishes_redrives_and_survives_a_fork(topic):
     plant(
         an_event_manager(topic, consumer_group=group).dead_letter_queue(), dead_letter_topic=topic
     )
-    script = f"""
-        import json, logging
-        from pragmatic_ddd_rocketmq import NativeLibraryError
-        logging.basicConfig(level=logging.INFO)
 
-        def manager(**changes):
-            timeout = timedelta(seconds=30)
-            usual = dict(library=None, consumer_group={group!r}, send_msg_timeout=timeout)
-            return an_event_manager({topic!r}, **usual | changes)
-
-        def error_of(events):
-            try:
-                events.start()
-            except NativeLibraryError as error:
-                return str(error)
-
-        def publish(events, who):
-            for number in range(10):
-                events.publish_stored(a_stored_event(message_id=f"{{who}}-{{number}}"))
-
-        with manager() as events:
-            assert events.publishes_runs
-            publish(events, "before")
-            pid = os.fork()
-            if pid == 0:
-                publish(events, "child")
-                events.start()
-                events.shutdown()
-                os._exit(0)
-            publish(events, "during")
-            assert os.waitpid(pid, 0)[1] == 0
-            publish(events, "after")
-        letters = manager().dead_letter_queue()
-        assert letters.redrive([one.id for one in letters.read()], lambda _: None) == 1
-        consumer = manager(consumer="native")
-        consumer.register_subscriber("show", OrderPaid, print)
-        failing = [consumer, manager(sender="native"), manager(library="missing.so")]
-        print(json.dumps(list(map(error_of, failing))))
-    """
-
-    done = child.run(
-        script,
-        timeout=120,
-        before_imports=_WITHOUT_CLIENT,
-        environment={"PRAGMATIC_DDD_ROCKETMQ_LIBRARY": ""},
+    done = run_program(
+        "tests.adapters.rocketmq.programs.without_client:publish_and_redrive",
+        group,
+        topic,
+        timeout_seconds=120,
+        variables={"PRAGMATIC_DDD_ROCKETMQ_LIBRARY": ""},
     )
 
     assert done.returncode == 0, done.stderr

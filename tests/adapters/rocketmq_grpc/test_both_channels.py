@@ -5,8 +5,6 @@ The two clients do not live in one environment, so the remoting one has a proces
 
 import datetime as dt
 import json
-import subprocess
-import textwrap
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
@@ -23,7 +21,7 @@ from tests.adapters.rocketmq_grpc.shop import (
     a_topic,
     an_event_manager,
 )
-from tests.script import ROOT, child_environment
+from tests.script import run_program
 from tests.services.rocketmq_messages import stored_messages
 
 pytestmark = pytest.mark.service("rocketmq", "rocketmq-grpc", "remoting-python")
@@ -154,28 +152,14 @@ def _publish_through_remoting(
     topic: str, prefix: str, numbers: Sequence[int], *, padding: int = 0
 ) -> None:
     """Publish the same events in the environment that has the remoting client."""
-    script = f"""
-        import json
-        from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager, warm_up
-        with an_event_manager({topic!r}) as events:
-            warm_up(events)
-            for number in {list(numbers)!r}:
-                for index, aggregate in enumerate({_AGGREGATES!r}):
-                    body = json.dumps({{"aggregate_id": aggregate, "total": number}})
-                    events.publish_stored(a_stored_event(
-                        message_id=f"{prefix}-{{number}}-{{index}}",
-                        aggregate_id=aggregate,
-                        event_type={OrderPaid.event_type!r},
-                        payload=(body + " " * {padding}).encode(),
-                    ))
-    """
-    done = subprocess.run(
-        [servers.remoting_python(), "-c", textwrap.dedent(script)],
-        cwd=ROOT,
-        env=child_environment(),
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
+    done = run_program(
+        "tests.adapters.rocketmq_grpc.programs.both_channels:publish",
+        topic,
+        prefix,
+        list(numbers),
+        _AGGREGATES,
+        padding,
+        python=servers.remoting_python(),
+        timeout_seconds=120,
     )
     assert done.returncode == 0, done.stderr

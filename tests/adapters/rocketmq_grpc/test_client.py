@@ -12,10 +12,10 @@ from pragmatic_ddd_rocketmq_grpc.client import (
     load_client_library,
     shut_down,
 )
-from tests.adapters.rocketmq_grpc import child
 from tests.adapters.rocketmq_grpc.shop import a_connection, an_event_manager
+from tests.script import run_program
 
-_NO_PREAMBLE = ""
+_PROGRAMS = "tests.adapters.rocketmq_grpc.programs.client"
 
 
 def _installed(monkeypatch: pytest.MonkeyPatch, **versions: str) -> None:
@@ -24,27 +24,8 @@ def _installed(monkeypatch: pytest.MonkeyPatch, **versions: str) -> None:
 
 
 def test_the_import_leaves_logging_and_the_home_folder_alone(tmp_path: Path) -> None:
-    result = child.run(
-        """
-        import io, logging, logging.handlers
-        said = io.StringIO()
-        handler = logging.handlers.MemoryHandler(1000, target=logging.StreamHandler(said))
-        logging.getLogger().addHandler(handler)
-        closed = []
-        handler.close = lambda: closed.append(True)
-
-        from pragmatic_ddd_rocketmq_grpc.client import LOGGER_NAME, load_client_library
-        load_client_library()
-
-        logger = logging.getLogger(LOGGER_NAME)
-        assert not closed, "the handlers that the application had set up are closed"
-        assert handler in logging.getLogger().handlers
-        assert not logger.handlers and logger.propagate and logger.level == logging.NOTSET
-        from rocketmq.v5.log import logger as theirs
-        assert theirs is logger
-        """,
-        environment={"HOME": str(tmp_path)},
-        preamble=_NO_PREAMBLE,
+    result = run_program(
+        f"{_PROGRAMS}:load_with_logging_configured", variables={"HOME": str(tmp_path)}
     )
 
     assert result.returncode == 0, result.stderr
@@ -52,28 +33,13 @@ def test_the_import_leaves_logging_and_the_home_folder_alone(tmp_path: Path) -> 
 
 
 def test_importing_the_adapter_does_not_import_the_client() -> None:
-    result = child.run(
-        """
-        import sys
-        import pragmatic_ddd_rocketmq_grpc
-        print([name for name in sys.modules if name.startswith(("rocketmq", "grpc"))])
-        """,
-        preamble=_NO_PREAMBLE,
-    )
+    result = run_program(f"{_PROGRAMS}:import_the_adapter")
 
     assert result.stdout.strip() == "[]", result.stderr
 
 
 def test_loading_starts_no_thread() -> None:
-    result = child.run(
-        """
-        import threading
-        from pragmatic_ddd_rocketmq_grpc.client import load_client_library
-        load_client_library()
-        print(threading.active_count())
-        """,
-        preamble=_NO_PREAMBLE,
-    )
+    result = run_program(f"{_PROGRAMS}:count_threads")
 
     assert result.stdout.strip() == "1", result.stderr
 
@@ -88,20 +54,7 @@ def test_both_clients_in_one_environment_are_an_error_that_says_what_to_do(
         "Metadata-Version: 2.1\nName: rocketmq-client-python\nVersion: 2.0.0\n"
     )
 
-    result = child.run(
-        f"""
-        import sys
-        sys.path.insert(0, {str(tmp_path)!r})
-        from pragmatic_ddd_rocketmq_grpc import GrpcClientError
-        from tests.adapters.rocketmq_grpc.shop import an_event_manager
-        try:
-            an_event_manager("events").start()
-        except GrpcClientError as error:
-            print(error)
-        assert "grpc" not in sys.modules
-        """,
-        preamble=_NO_PREAMBLE,
-    )
+    result = run_program(f"{_PROGRAMS}:start_with_both_clients", str(tmp_path))
 
     assert "are both installed" in result.stdout, result.stderr
     assert "uninstall both, then install the one that you use" in result.stdout

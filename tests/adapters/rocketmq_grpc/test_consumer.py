@@ -24,8 +24,7 @@ from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import (
     ORIGINAL_QUEUE,
     ORIGINAL_TOPIC,
 )
-from tests import waiting
-from tests.adapters.rocketmq_grpc import child
+from tests import child, waiting
 from tests.adapters.rocketmq_grpc.shop import (
     BRIEFLY_INVISIBLE,
     OrderPaid,
@@ -35,10 +34,13 @@ from tests.adapters.rocketmq_grpc.shop import (
     an_event_manager,
     unique,
 )
+from tests.script import needs_proc
 from tests.services.admin import MessageType, create_consumer_group, create_topic
 from tests.services.process import freeze
 from tests.services.rocketmq_messages import stored_messages
 from tests.services.service import Service
+
+_PROGRAMS = "tests.adapters.rocketmq_grpc.programs.consumer"
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 
@@ -162,18 +164,10 @@ def test_events_of_a_killed_process_are_redelivered_in_order(
 ) -> None:
     group = a_group()
     settings = _briefly(proxy)
-    script = f"""
-        manager = an_event_manager({topic!r}, consumer_group={group!r}, **{settings!r})
-        def handle(event):
-            if event.total == 2:
-                print("at work", flush=True)
-                threading.Event().wait()
-        manager.register_subscriber("note", OrderPaid, handle)
-        manager.start()
-        print("started", flush=True)
-        threading.Event().wait()
-    """
-    with child.started(script) as killed, an_event_manager(topic) as publisher:
+    with (
+        child.started(f"{_PROGRAMS}:block_on_the_third_event", topic, group, settings) as killed,
+        an_event_manager(topic) as publisher,
+    ):
         killed.wait_for_line("started")
         publish(publisher, range(6))
         killed.wait_for_line("at work")
@@ -187,22 +181,17 @@ def test_events_of_a_killed_process_are_redelivered_in_order(
     assert found == sorted(found)  # what was not acknowledged comes again, before what follows
 
 
+@needs_proc
 def test_resumed_process_skips_events_with_expired_leases(
     topic: str, calls: SubscriberCalls, proxy: Service
 ) -> None:
     """What its request had brought lies at its connection, and is another member's by now."""
     group = a_group()
     settings = _briefly(proxy)
-    script = f"""
-        manager = an_event_manager({topic!r}, consumer_group={group!r}, **{settings!r})
-        def handle(event):
-            os.write(1, b"total %d\\n" % event.total)  # one write, which no log line can split
-        manager.register_subscriber("note", OrderPaid, handle)
-        manager.start()
-        print("started", flush=True)
-        threading.Event().wait()
-    """
-    with child.started(script) as stopped, an_event_manager(topic) as publisher:
+    with (
+        child.started(f"{_PROGRAMS}:show_totals", topic, group, settings) as stopped,
+        an_event_manager(topic) as publisher,
+    ):
         stopped.wait_for_line("started")
         publish(publisher, range(1))
         stopped.wait_for_line("total 0")
@@ -226,20 +215,10 @@ def test_poison_message_does_not_use_the_deliveries_of_its_successors(
     group = a_group()
     settings = _briefly(proxy)
     create_consumer_group(group, orderly=True, max_retries=1)
-    script = f"""
-        manager = an_event_manager({topic!r}, consumer_group={group!r}, **{settings!r})
-        def handle(event):
-            os.write(1, b"total %d\\n" % event.total)
-            if event.total == 0:
-                os.kill(os.getpid(), signal.SIGKILL)
-        manager.register_subscriber("note", OrderPaid, handle)
-        manager.start()
-        threading.Event().wait()
-    """
     with an_event_manager(topic) as publisher:
         publish(publisher, range(5))
     for _ in range(2):
-        with child.started(script) as killed:
+        with child.started(f"{_PROGRAMS}:die_on_the_first_event", topic, group, settings) as killed:
             killed.wait_for_line("total 0")
             killed.process.wait(_PATIENCE_SECONDS)
 

@@ -1,16 +1,12 @@
 """The start reports an unsupported runtime and settings without effect."""
 
-from tests.adapters.rocketmq_grpc import child
 from tests.adapters.rocketmq_grpc.shop import an_event_manager
+from tests.script import run_program
 
 
 def test_the_start_raises_under_gevent():
-    script = """
-        from tests.adapters.rocketmq_grpc.shop import an_event_manager
-        an_event_manager("events").start()
-    """
 
-    done = child.run(script, preamble="from gevent import monkey; monkey.patch_all()")
+    done = run_program("tests.adapters.rocketmq_grpc.programs.start:start_under_gevent")
 
     assert "RocketMqGrpcEventManager needs native threads, but gevent" in done.stderr
 

@@ -25,6 +25,7 @@ from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_orjson import ValueCodecs
 from tests.databases import EVERY_DATABASE, is_mysql, own_database
+from tests.script import run_program
 
 _ON_MARIADB = pytest.mark.service("mariadb")
 _ON_POSTGRESQL = pytest.mark.service("postgresql")
@@ -340,10 +341,6 @@ def test_the_alembic_command_needs_only_the_target_metadata(tmp_path):
 
 
 def test_alembic_is_optional_and_may_be_imported_after_the_package():
-    program = """
-import sys, pragmatic_ddd_sqlalchemy
-assert "alembic" not in sys.modules
-import pragmatic_ddd_sqlalchemy.autogenerate
-"""
+    done = run_program("tests.adapters.sqlalchemy.programs.autogenerate:import_alembic_last")
 
-    subprocess.run([sys.executable, "-c", program], check=True)
+    assert done.returncode == 0, done.stderr

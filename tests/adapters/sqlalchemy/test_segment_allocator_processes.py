@@ -14,62 +14,9 @@ import pytest
 from pragmatic_ddd_sqlalchemy import SqlAlchemySegmentAllocator
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.sequences import engine_of, sequences_on
-from tests.script import needs_fork, run_script
+from tests.script import needs_fork, run_program
 
-_SETUP = """
-import json, os, sys
-from concurrent.futures import ThreadPoolExecutor
-
-import attrs
-import sqlalchemy as sa
-
-from pragmatic_ddd.application.identifiers import SegmentIdGenerator
-from pragmatic_ddd_sqlalchemy import (
-    SqlAlchemySegmentAllocator,
-    id_segment_table,
-    make_sqlite_safe,
-)
-from tests.forked import exit_codes, in_child
-
-
-@attrs.define(eq=False)
-class Noting:
-    allocator: SqlAlchemySegmentAllocator
-    segments: list = attrs.field(factory=list)
-
-    def allocate(self, sequence, *, size):
-        segment = self.allocator.allocate(sequence, size=size)
-        self.segments.append((os.getpid(), segment.first, segment.last))
-        return segment
-
-    def would_wait_for_caller(self):
-        return self.allocator.would_wait_for_caller()
-
-
-engine = make_sqlite_safe(sa.create_engine(os.environ["DATABASE"]))
-table = id_segment_table(sa.MetaData(), os.environ["TABLE"])
-noting = Noting(SqlAlchemySegmentAllocator(engine, table))
-ids = SegmentIdGenerator(allocator=noting, sequence="test", segment_size=SIZE)
-
-
-def take(count):
-    return [ids.next_id() for _ in range(count)]
-
-
-def take_in_threads():
-    with ThreadPoolExecutor(8) as pool:
-        taken = [number for some in pool.map(take, [COUNT] * 8) for number in some]
-    tell(taken)
-
-
-def tell(taken):
-    while ids._fetch is not None:  # what is still on its way is noted, too
-        ids.reserve(ids._left + 1)
-    segments = [(a, b) for process, a, b in noting.segments if process == os.getpid()]
-    report = json.dumps({"segments": segments, "taken": taken})
-    with open(os.path.join(os.environ["REPORTS"], str(os.getpid())), "w") as file:
-        file.write(report)
-"""
+_PROGRAMS = "tests.adapters.sqlalchemy.programs.segment_allocator_processes"
 
 
 @attrs.frozen
@@ -83,12 +30,10 @@ class _Report:
         assert sorted(self.taken) == reserved[: len(self.taken)]
 
 
-def _reports(allocator: SqlAlchemySegmentAllocator, folder: Path, body: str) -> list[_Report]:
+def _reports(allocator: SqlAlchemySegmentAllocator, folder: Path, program: str) -> list[_Report]:
     engine = allocator.engine
-    done = run_script(
-        _SETUP.replace("SIZE", "7").replace("COUNT", "25"),
-        body,
-        timeout_seconds=60,
+    done = run_program(
+        program,
         variables={
             "DATABASE": engine.url.render_as_string(hide_password=False),
             "TABLE": allocator.table.name,
@@ -127,11 +72,7 @@ def _check(reports: list[_Report]) -> None:
 def test_four_processes_of_eight_threads_get_each_id_once_and_leave_none_out(
     allocator: SqlAlchemySegmentAllocator, tmp_path: Path
 ) -> None:
-    reports = _reports(
-        allocator,
-        tmp_path,
-        "print(json.dumps(exit_codes([in_child(take_in_threads) for _ in range(4)])))",
-    )
+    reports = _reports(allocator, tmp_path, f"{_PROGRAMS}:take_in_four_processes")
 
     assert [len(report.taken) for report in reports] == [200] * 4
     _check(reports)
@@ -141,16 +82,7 @@ def test_four_processes_of_eight_threads_get_each_id_once_and_leave_none_out(
 def test_forked_children_do_not_repeat_the_ids_reserved_by_their_parent(
     allocator: SqlAlchemySegmentAllocator, tmp_path: Path
 ) -> None:
-    reports = _reports(
-        allocator,
-        tmp_path,
-        """
-        before = take(5)
-        children = [in_child(take_in_threads) for _ in range(3)]
-        tell(before + take(30))
-        print(json.dumps(exit_codes(children)))
-        """,
-    )
+    reports = _reports(allocator, tmp_path, f"{_PROGRAMS}:fork_after_reserving")
 
     assert sorted(len(report.taken) for report in reports) == [35, 200, 200, 200]
     _check(reports)

@@ -1,8 +1,6 @@
 """``define_tables`` adds the library's tables, and autogenerate keeps them without it."""
 
 import logging
-import subprocess
-import sys
 
 import pytest
 import sqlalchemy as sa
@@ -15,6 +13,7 @@ from pragmatic_ddd_app import Application, DomainEvent
 from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
 from tests.adapters.sqlalchemy.test_autogenerate import Project, a_metadata, check_tables, database
 from tests.databases import EVERY_DATABASE
+from tests.script import run_program
 
 _PREFIXES = {"ix": "ix_%(constraint_name)s", "uq": "uq_%(constraint_name)s"}
 
@@ -81,16 +80,9 @@ def test_a_partial_model_drops_only_the_users_indexes(name, tmp_path):
 
 
 def test_tables_are_kept_if_alembic_is_imported_last():
-    program = """
-import sqlalchemy as sa, pragmatic_ddd_sqlalchemy
-connection = sa.create_engine("sqlite://").connect()
-pragmatic_ddd_sqlalchemy.metadata.create_all(connection)
-from alembic.autogenerate import compare_metadata
-from alembic.migration import MigrationContext
-assert compare_metadata(MigrationContext.configure(connection), sa.MetaData()) == []
-"""
+    done = run_program("tests.adapters.sqlalchemy.programs.table_catalog:import_alembic_last")
 
-    subprocess.run([sys.executable, "-c", program], check=True)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("name", EVERY_DATABASE)

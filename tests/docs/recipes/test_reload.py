@@ -15,27 +15,7 @@ from tests.script import ROOT, child_environment
 from tests.waiting import wait_for
 
 _PATIENCE_SECONDS = 60
-_SHOP = """
-import sqlalchemy as sa
-from sqlalchemy import orm
-from pragmatic_ddd_app import Application, Job, Router, enqueue
-
-class Greet(Job, name="shop.greet"):
-    pass
-
-router = Router()
-
-@router.subscriber("greeter")
-def greet(job: Greet) -> None:
-    print("GREETING", flush=True)
-
-engine = sa.create_engine("sqlite:///shop.db")
-metadata = sa.MetaData()
-app = Application(engine, metadata=metadata, routers=[router], durable=True)
-metadata.create_all(engine)
-with orm.Session(engine) as session, session.begin():
-    enqueue(session, Greet())
-"""
+_SHOP = (Path(__file__).parent / "programs" / "greeter.py").read_text()
 
 
 @pytest.mark.slow

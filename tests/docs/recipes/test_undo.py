@@ -4,24 +4,10 @@ import datetime as dt
 
 import pytest
 
-from tests.script import run_script
+from tests.script import run_program
 from tests.waiting import wait_for
 
 _PATIENCE_SECONDS = 60
-_CRASH_AFTER_THE_CALL = """
-    import os, sys
-    os.chdir(os.environ["FOLDER"])
-    sys.path.insert(0, os.getcwd())
-    import shop
-
-    def reserve(key, sku):
-        print(key, flush=True)
-        os._exit(9)
-
-    shop.warehouse.reserve = reserve
-    with shop.app:
-        shop.place_order("teapot")
-"""
 
 
 @pytest.fixture
@@ -44,8 +30,8 @@ def _fire_the_undo(shop):
 
 
 def test_the_stock_is_released_after_a_crash(shop, tmp_path):
-    done = run_script(
-        "", _CRASH_AFTER_THE_CALL, timeout_seconds=100, variables={"FOLDER": str(tmp_path)}
+    done = run_program(
+        "tests.docs.recipes.programs.undo:crash_after_the_call", timeout_seconds=100, cwd=tmp_path
     )
     assert done.returncode == 9, done.stderr
     key = done.stdout.splitlines()[-1]

@@ -6,7 +6,6 @@ import re
 import secrets
 import socket
 import subprocess
-import sys
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
@@ -17,17 +16,9 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_local import CountingMetrics
 from tests import servers
 from tests.adapters.app.shop import FAST_RETRIES, Paid, an_app, database
-from tests.script import child_environment
+from tests.script import child_environment, command_for
 from tests.tcp_gate import TcpGate
 from tests.waiting import eventually
-
-_WORKER = """
-import logging, sys
-import sqlalchemy as sa
-from tests.adapters.app.shop import an_app
-logging.basicConfig(level=logging.INFO, stream=sys.stdout)
-an_app(sa.create_engine(sys.argv[1])).run(health_port=0)
-"""
 
 
 @pytest.fixture
@@ -80,9 +71,11 @@ def test_metrics_are_served_if_they_have_an_exposition(engine, caplog):
 
 
 def test_a_worker_serves_the_endpoints_on_loopback_until_it_stops(engine):
-    command = [sys.executable, "-u", "-c", _WORKER, str(engine.url)]
+    command = command_for("tests.adapters.app.runtime.programs.health:serve", str(engine.url))
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    with subprocess.Popen(command, env=child_environment(), **options) as worker:
+    with subprocess.Popen(
+        command, env=child_environment(PYTHONUNBUFFERED="1"), **options
+    ) as worker:
         try:
             matches = (re.search(r"on 127\.0\.0\.1 port (\d+)", line) for line in worker.stdout)
             address = "127.0.0.1", int(next(filter(None, matches))[1])

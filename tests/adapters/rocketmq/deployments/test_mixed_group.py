@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.adapters.rocketmq import child
+from tests import child
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
 from tests.java_peer import orderly_member
 from tests.services.rocketmq_cluster import disposable_cluster
@@ -24,22 +24,13 @@ def group(tmp_path):
 
 
 def _native_member(group):
-    return child.started(f"""
-        from functools import partial
-        from pragmatic_ddd_rocketmq import leave_process
-        from tests.adapters.rocketmq.deployments.group import record
-        member = an_event_manager(
-            {group.topic!r},
-            consumer="native",
-            consumer_group={group.name!r},
-            name_server={group.cluster.name_server.address!r},
-        )
-        handler = partial(record, {str(group.journal_file)!r}, "native")
-        member.register_subscriber("journal", OrderPaid, handler)
-        with member:
-            sys.stdin.readline()
-        leave_process(0)
-    """)
+    return child.started(
+        "tests.adapters.rocketmq.deployments.programs.mixed_group:native_member",
+        group.topic,
+        group.name,
+        group.cluster.name_server.address,
+        str(group.journal_file),
+    )
 
 
 def test_three_clients_share_a_group_and_roll_on_to_builtin_members(group, record_property):

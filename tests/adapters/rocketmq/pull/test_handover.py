@@ -8,12 +8,15 @@ import pytest
 from pragmatic_ddd_rocketmq.pull import broker_reader, queue_reader
 from pragmatic_ddd_rocketmq.pull.session import GroupSession, RequestRejectedError
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, Response, ResponseCode
-from tests.adapters.rocketmq import child
+from tests import child
 from tests.adapters.rocketmq.pull.group import Handler, eventually
 from tests.adapters.rocketmq.pull.test_frames import a_reader
 from tests.adapters.rocketmq.stand_in import renaming_name_server
+from tests.script import run_program
 from tests.services.rocketmq import broker_port, name_server_port
 from tests.tcp_gate import TcpGate
+
+_PROGRAMS = "tests.adapters.rocketmq.pull.programs.handover"
 
 pytestmark = pytest.mark.service("rocketmq-broker")
 
@@ -216,33 +219,11 @@ def test_an_expired_lock_that_is_granted_again_restarts_at_the_brokers_offset():
     assert reader.position is None
 
 
-def a_worker(group, main):
-    return f"""
-import multiprocessing
-from pragmatic_ddd_rocketmq import leave_process
-def start(group={group.name!r}):
-    handled = threading.Event()
-    events = an_event_manager({group.topic!r}, sender="builtin", consumer_group=group)
-    events.register_subscriber("record", OrderPaid, lambda _: handled.set())
-    events.start()
-    handled.wait()
-{main}
-"""
-
-
-@pytest.mark.parametrize(
-    "main",
-    [
-        "start(); sys.exit(3)",
-        "start(); leave_process(3)",
-        "multiprocessing.get_context('fork').Process(target=start).start(); sys.exit(3)",
-    ],
-    ids=["exit", "leave_process", "multiprocessing"],
-)
-def test_an_exit_without_a_shutdown_commits_and_unlocks(group, main):
+@pytest.mark.parametrize("ending", ["exit", "leave_process", "multiprocessing"])
+def test_an_exit_without_a_shutdown_commits_and_unlocks(group, ending):
     group.publish([0])
 
-    result = child.run(a_worker(group, main), timeout=60)
+    result = run_program(f"{_PROGRAMS}:exit_without_shutdown", group.topic, group.name, ending)
 
     assert result.returncode == 3, result.stderr
     assert group.offsets() == [1]
@@ -251,14 +232,7 @@ def test_an_exit_without_a_shutdown_commits_and_unlocks(group, main):
 
 def test_a_forked_child_can_consume_and_does_not_keep_its_parent_in_the_group(group):
     group.publish([0])
-    main = """
-start()
-if os.fork() == 0:
-    start(unique("other"))
-    print("the child has consumed")
-sys.stdin.readline()
-"""
-    with child.started(a_worker(group, main)) as parent:
+    with child.started(f"{_PROGRAMS}:consume_in_a_forked_child", group.topic, group.name) as parent:
         parent.wait_for_line("the child has consumed")
         assert len(group.members()) == 1
 

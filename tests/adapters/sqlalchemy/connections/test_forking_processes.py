@@ -24,55 +24,37 @@ from tests.databases import (
     postgresql_engine,
     sqlite_engine,
 )
-from tests.script import needs_fork, run_script
+from tests.script import needs_fork, run_program
 from tests.unit.application.outbox.builders import eventually
+
+_PROGRAMS = "tests.adapters.sqlalchemy.connections.programs.forking_processes"
 
 _TIMEOUT_SECONDS = 60
 _GRACE_OR_LEASE = dt.timedelta(seconds=60)
 # Sending the queue takes longer than the shutdown timeout, so the rest must be released.
 _SLOWLY = {"pause": 0.2, "shutdown": 0.5}
 
-_SETUP = """
-import datetime as dt
-import os
-import signal
-import sys
-import threading
-import time
-
-from tests.adapters.sqlalchemy.connections.process_shop import ProcessShop
-from tests.forked import exit_codes, in_child
-from tests.unit.application.outbox.builders import a_message, eventually, push, seconds
-
-shop = ProcessShop(pause_seconds=PAUSE, shutdown_seconds=SHUTDOWN)
-eager = shop.eager
-
-
-def push_some(prefix, count):
-    for number in range(count):
-        push(eager, a_message(f"{prefix}-{number}", of=f"{prefix}-{number}"))
-
-"""
-
 
 @attrs.define
 class Processes:
-    """Runs scripts against a database and reports the state of their messages."""
+    """Runs programs against a database and reports the state of their messages."""
 
     database: OutboxDatabase
     broker: Path
 
     def run(
-        self, body: str, *, pause: float = 0.0, shutdown: float = 20.0
+        self, program: str, *arguments: object, pause: float = 0.0, shutdown: float = 20.0
     ) -> subprocess.CompletedProcess[str]:
-        return run_script(
-            _SETUP.replace("PAUSE", str(pause)).replace("SHUTDOWN", str(shutdown)),
-            body,
+        return run_program(
+            program,
+            *arguments,
             timeout_seconds=_TIMEOUT_SECONDS,
             variables={
                 "URL": self.database.engine.url.render_as_string(hide_password=False),
                 "TABLE": self.database.table.name,
                 "BROKER": str(self.broker),
+                "PAUSE": str(pause),
+                "SHUTDOWN": str(shutdown),
             },
         )
 
@@ -131,25 +113,7 @@ def on_sqlite(tmp_path: Path) -> Iterator[Processes]:
 def test_workers_forked_from_a_process_that_has_published_publish_on_connections_of_their_own(
     processes: Processes,
 ) -> None:
-    done = processes.run("""
-        push_some("parent", 5)
-        assert eager.wait_until_idle(seconds(20))
-        parents = shop.connection_ids()
-
-        def work():
-            prefix = f"child-{os.getpid()}"
-            shop.store.store([a_message(f"{prefix}-left")])
-            push_some(prefix, 10)
-            assert not shop.connection_ids() & parents
-            assert eager.wait_until_idle(seconds(20))  # a shutdown leaves unclaimed rows behind
-            begun = time.monotonic()
-            assert eager.shutdown()
-            assert time.monotonic() - begun < 20
-
-        print(exit_codes([in_child(work) for _ in range(3)]))
-        push_some("parent again", 5)
-        assert eager.wait_until_idle(seconds(20))
-    """)
+    done = processes.run(f"{_PROGRAMS}:fork_workers")
 
     assert (done.stdout, done.stderr) == ("[0, 0, 0]\n", "")
     assert sum(processes.confirmed().values()) == 40, "at once, without a relay"
@@ -160,34 +124,7 @@ def test_workers_forked_from_a_process_that_has_published_publish_on_connections
 @needs_fork
 @pytest.mark.slow
 def test_forking_while_the_parent_publishes_sends_each_event_once(processes: Processes) -> None:
-    done = processes.run("""
-        is_over = threading.Event()
-        pushed = [0, 0]
-
-        def be_busy(number):
-            while not is_over.is_set():
-                push_some(f"parent-{number}-{pushed[number]}", 1)
-                pushed[number] += 1
-
-        def work():
-            push_some(f"child-{os.getpid()}", 5)
-            assert eager.shutdown()
-
-        threads = [threading.Thread(target=be_busy, args=(number,)) for number in range(2)]
-        for thread in threads:
-            thread.start()
-        children = []
-        for _ in range(6):
-            before = sum(pushed)
-            eventually(lambda: sum(pushed) > before)
-            children.append(in_child(work))
-        print(exit_codes(children))
-        is_over.set()
-        for thread in threads:
-            thread.join()
-        assert eager.shutdown()
-        print(sum(pushed))
-    """)
+    done = processes.run(f"{_PROGRAMS}:fork_while_publishing")
 
     assert done.stderr == ""
     codes, pushed = done.stdout.splitlines()
@@ -199,32 +136,7 @@ def test_forking_while_the_parent_publishes_sends_each_event_once(processes: Pro
 @needs_fork
 @pytest.mark.parametrize("moment", ["do_connect", "connect"])
 def test_a_fork_waits_for_a_thread_that_is_connecting(processes: Processes, moment: str) -> None:
-    done = processes.run(
-        f"""
-        moment = "{moment}"
-        """
-        """
-        import sqlalchemy as sa
-
-        is_connecting, is_forking, has_forked = (threading.Event() for _ in range(3))
-        connected = []
-
-        def take_long(*_):
-            is_connecting.set()
-            is_forking.wait(30)
-            has_forked.wait(0.5)  # OpenSSL, or SQLAlchemy, has a lock that a child inherits
-            connected.append(True)
-
-        sa.event.listen(shop.engine, moment, take_long)
-        connecting = threading.Thread(target=lambda: shop.engine.connect().close())
-        connecting.start()
-        is_connecting.wait()
-        # The first is called before those that were there before, the second after them.
-        os.register_at_fork(before=is_forking.set, after_in_parent=has_forked.set)
-        print(exit_codes([in_child(lambda: push_some("child", int(bool(connected))))]))
-        connecting.join()
-        """
-    )
+    done = processes.run(f"{_PROGRAMS}:fork_while_connecting", moment)
 
     assert (done.stdout, done.stderr) == ("[0]\n", "")
     assert len(processes.committed()) == 1, "the fork waited for the connection"
@@ -232,68 +144,21 @@ def test_a_fork_waits_for_a_thread_that_is_connecting(processes: Processes, mome
 
 @needs_fork
 def test_a_fork_waits_for_a_thread_that_needs_a_second_connection(on_sqlite: Processes) -> None:
-    done = on_sqlite.run("""
-        from pragmatic_ddd_sqlalchemy.connections import forking
-
-        forking._MAX_WAIT_SECONDS = 30
-        is_held, is_forking = threading.Event(), threading.Event()
-
-        def hold_two():
-            with shop.engine.connect():
-                is_held.set()
-                is_forking.wait()
-                end = time.monotonic() + 0.5
-                while time.monotonic() < end:  # at some of these the fork waits already
-                    with shop.engine.connect():
-                        time.sleep(0.001)
-
-        holder = threading.Thread(target=hold_two)
-        holder.start()
-        is_held.wait()
-        os.register_at_fork(before=is_forking.set)  # called before those that were there before
-        begun = time.monotonic()
-        print(exit_codes([in_child(lambda: push_some("child", 1))]))
-        assert time.monotonic() - begun < 25
-        holder.join()
-    """)
+    done = on_sqlite.run(f"{_PROGRAMS}:fork_while_a_thread_needs_two_connections")
 
     assert (done.stdout, done.stderr) == ("[0]\n", "")
 
 
 _ENDINGS = {
-    "the end of the script": "pass",
-    "sys.exit": "sys.exit(3)",
-    "an exception": "raise ZeroDivisionError",
-    "sys.exit in a thread": "threading.Thread(target=sys.exit).start()",
-    "an end while daemon threads push": """
-def keep_pushing():
-    for number in range(10**6):
-        push_some(f"daemon-{number}", 1)
-        time.sleep(0.05)  # SQLite's write lock is not fair: a tight loop starves other writers
-
-threading.Thread(target=keep_pushing, daemon=True).start()
-eventually(lambda: shop.broker.begun > 3)
-""",
-    "two shutdowns": "eager.shutdown(); eager.shutdown()",
-    "a shutdown by atexit": "import atexit; atexit.register(eager.shutdown)",
-    "shutdowns in two threads": """
-threads = [threading.Thread(target=eager.shutdown) for _ in range(2)]
-for thread in threads: thread.start()
-for thread in threads: thread.join()
-""",
-    "SIGTERM and then again": """
-def terminate(*_, longest_call=shop.broker.longest_call):
-    # The interrupted transaction may block the workers, so this wait is expected to time out.
-    shop.broker.longest_call = seconds(0.1)
-    eager.shutdown()
-    shop.broker.longest_call = longest_call
-    sys.exit(0)
-
-signal.signal(signal.SIGTERM, terminate)
-threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGTERM)).start()
-threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGTERM)).start()
-push_some("more", 10**6)
-""",
+    "the end of the script": f"{_PROGRAMS}:end_normally",
+    "sys.exit": f"{_PROGRAMS}:end_by_exit",
+    "an exception": f"{_PROGRAMS}:end_by_exception",
+    "sys.exit in a thread": f"{_PROGRAMS}:exit_in_a_thread",
+    "an end while daemon threads push": f"{_PROGRAMS}:end_while_threads_push",
+    "two shutdowns": f"{_PROGRAMS}:shut_down_twice",
+    "a shutdown by atexit": f"{_PROGRAMS}:shut_down_at_exit",
+    "shutdowns in two threads": f"{_PROGRAMS}:shut_down_in_two_threads",
+    "SIGTERM and then again": f"{_PROGRAMS}:terminate_twice",
 }
 # These depend on each database's locks and on its SQL for releasing rows.
 _DIFFERS = ("the end of the script", "SIGTERM and then again")
@@ -309,7 +174,7 @@ def test_queued_events_are_sent_or_released_at_exit(processes: Processes, ending
         pytest.skip("the same on every database")
 
     # A process that waited for the grace period would exceed the timeout of the run.
-    processes.run(f"push_some('m', 40)\n{_ENDINGS[ending]}", **_SLOWLY)
+    processes.run(_ENDINGS[ending], **_SLOWLY)
 
     # SIGTERM may arrive between a commit and its announcement, which leaves that row claimed.
     assert processes.owned() <= ("SIGTERM" in ending), "the next relay need not wait"
@@ -322,10 +187,7 @@ def test_queued_events_are_sent_or_released_at_exit(processes: Processes, ending
 def test_the_events_of_a_crashed_process_are_sent_after_the_grace_period(
     processes: Processes,
 ) -> None:
-    done = processes.run(
-        "push_some('m', 49); shop.broker.pause_seconds = 3600; push_some('hung', 1); os._exit(0)",
-        pause=0.05,
-    )
+    done = processes.run(f"{_PROGRAMS}:crash", pause=0.05)
 
     assert done.returncode == 0
     assert processes.owned() > 0
@@ -343,25 +205,7 @@ def test_the_events_of_a_crashed_process_are_sent_after_the_grace_period(
 def test_multiprocessing_children_send_or_release_their_queued_events(
     on_sqlite: Processes, method: str
 ) -> None:
-    done = on_sqlite.run(
-        f"""
-        import multiprocessing
-
-        def work(prefix):
-            push_some(prefix, 30)
-
-        if __name__ == "__main__":
-            push_some("parent", 5)
-            context = multiprocessing.get_context("{method}")
-            children = [context.Process(target=work, args=(f"child {{n}}",)) for n in range(2)]
-            for child in children:
-                child.start()
-            for child in children:
-                child.join(40)
-            print([child.exitcode for child in children])
-        """,
-        **_SLOWLY,
-    )
+    done = on_sqlite.run(f"{_PROGRAMS}:use_multiprocessing", method, **_SLOWLY)
 
     assert (done.stdout, done.stderr) == ("[0, 0]\n", "")
     assert on_sqlite.owned() == 0

@@ -29,23 +29,6 @@ from tests.script import ROOT, child_environment
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
-CHAIN = """
-import asyncio
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from tests.adapters.sqlalchemy.durable.service import *
-
-app = an_app(create_async_engine({url!r}))
-
-@app.subscriber("first")
-async def first(event: Step, session: AsyncSession) -> None:
-    await asyncio.sleep(0.2)
-    session.add(Note(label=event.label))
-    record(app, session.sync_session, event.label, Echo)
-
-@app.subscriber("second")
-def second(event: Echo) -> None: ...
-"""
-
 
 @pytest.fixture
 def run(cli, shop, monkeypatch):
@@ -264,13 +247,11 @@ def test_a_user_without_grants_still_sees_the_outbox(run, shop, new_engine):
     assert (without_sagas.code, without_sagas.json["sagas"]) == (0, None)
 
 
-def test_run_once_handles_due_deliveries_and_the_events_that_they_raise(shop, tmp_path):
-    (tmp_path / "chain.py").write_text(
-        CHAIN.format(url=shop.url.replace("sqlite", "sqlite+aiosqlite", 1))
-    )
+def test_run_once_handles_due_deliveries_and_the_events_that_they_raise(shop):
     publish(an_app(shop.engine, roles=[]), "a1 a2")
-    command = [sys.executable, "-m", "pragmatic_ddd_cli", "run", "--once", "--app", "chain:app"]
-    environment = child_environment() | {"PYTHONPATH": str(tmp_path)}
+    app = "tests.adapters.sqlalchemy.operations.programs.chain:app"
+    command = [sys.executable, "-m", "pragmatic_ddd_cli", "run", "--once", "--app", app]
+    environment = child_environment(URL=shop.url.replace("sqlite", "sqlite+aiosqlite", 1))
 
     subprocess.run(command, cwd=ROOT, env=environment, check=True, timeout=100)
 

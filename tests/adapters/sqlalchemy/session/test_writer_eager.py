@@ -1,9 +1,6 @@
 """Notifying the eager path after a commit runs no SQL, raises nothing and loses nothing."""
 
-import os
 import signal
-import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -20,6 +17,7 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.databases import any_shop, shop
 from tests.adapters.sqlalchemy.models import Order
 from tests.adapters.sqlalchemy.shop import RecordingEagerPath, Shop
+from tests.script import run_program
 
 __all__ = ["any_shop", "shop"]
 
@@ -196,24 +194,9 @@ def test_a_handler_may_use_a_session_of_its_own(shop: Shop) -> None:
 def test_a_process_that_dies_right_after_the_commit_has_stored_its_event(
     shop: Shop, tmp_path: Path
 ) -> None:
-    story = f"""
-import os, sqlalchemy as sa
-from tests.adapters.sqlalchemy import models
-from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
-from tests.adapters.sqlalchemy.shop import Shop
-shop = Shop(create_sqlite_engine({str(tmp_path / "mortal.db")!r}))
-models.metadata.create_all(shop.engine)
-sa.event.listen(shop.sessions, "after_commit", lambda _: os.kill(os.getpid(), 9), insert=True)
-print(models.outbox_message.name, models.order_table.name, flush=True)
-with shop.sessions.begin() as session:
-    session.add(models.Order.place("o1"))
-"""
-    died = subprocess.run(
-        [sys.executable, "-c", story],
-        check=False,
-        capture_output=True,
-        text=True,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+    died = run_program(
+        "tests.adapters.sqlalchemy.session.programs.writer_eager:die_after_the_commit",
+        tmp_path / "mortal.db",
     )
     assert died.returncode == -signal.SIGKILL, died.stderr
 

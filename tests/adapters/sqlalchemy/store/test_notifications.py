@@ -23,7 +23,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.store import listener, notifications
 from tests import databases, servers
 from tests.adapters.app.shop import Order, an_app, database
-from tests.script import needs_fork, run_script
+from tests.script import needs_fork, run_program
 from tests.tcp_gate import TcpGate
 from tests.waiting import eventually
 
@@ -274,27 +274,12 @@ def test_a_custom_store_must_not_ignore_the_setting(outbox):
 @pytest.mark.slow
 @needs_fork
 def test_a_forked_child_notifies_its_listening_parent_before_it_exits(outbox):
-    script = f"""
-        import multiprocessing, queue
-        import sqlalchemy as sa
-        from pragmatic_ddd.testing.messages import a_message
-        from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
-        from pragmatic_ddd_sqlalchemy.store import notifications
-
-        notifications.CLOSE_SECONDS = 20
-        table = outbox_table(sa.MetaData(), {outbox.table.name!r})
-        engine = sa.create_engine({servers.postgresql_url()!r})
-        store, wakes = SqlAlchemyOutboxStore(engine, table, notify=True), queue.SimpleQueue()
-        with store.listening(lambda: wakes.put(None)):
-            wakes.get(), wakes.get()
-            for _ in range(2):
-                fork = multiprocessing.get_context("fork")
-                child = fork.Process(target=lambda: store.store([a_message()]))
-                child.start()
-                child.join()
-                wakes.get(timeout=20)
-    """
-    done = run_script(script, "", timeout_seconds=90)
+    done = run_program(
+        "tests.adapters.sqlalchemy.store.programs.notifications:notify_from_forked_children",
+        outbox.table.name,
+        servers.postgresql_url(),
+        timeout_seconds=90,
+    )
 
     assert (done.returncode, done.stderr) == (0, "")
 

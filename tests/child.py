@@ -1,56 +1,23 @@
-"""Other processes: what a process must not see, or may not survive, is tried in one of its own."""
+"""Runs a program concurrently with a test, and collects the lines that it prints."""
 
 import queue
 import subprocess
-import sys
-import textwrap
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from tests.script import ROOT, child_environment
-
-_PREAMBLE = """
-import datetime, os, signal, sys, threading, time
-from datetime import timedelta
-from tests.adapters.rocketmq_grpc.shop import *
-"""
-
-
-def run(
-    script: str,
-    *,
-    timeout: float = 60,
-    environment: Mapping[str, str] | None = None,
-    preamble: str = _PREAMBLE,
-) -> subprocess.CompletedProcess[str]:
-    """Run a script to its end; one that takes longer than the timeout hangs: that is a failure."""
-    return subprocess.run(
-        [
-            sys.executable,
-            "-W",
-            "ignore::DeprecationWarning",
-            "-c",
-            preamble + textwrap.dedent(script),
-        ],
-        cwd=ROOT,
-        env=child_environment(**(environment or {})),
-        capture_output=True,
-        text=True,
-        timeout=timeout,
-        check=False,
-    )
+from tests.script import ROOT, child_environment, command_for
 
 
 class Child:
-    """A running script, and the lines that it prints."""
+    """A running program, and the lines that it prints."""
 
-    def __init__(self, script: str) -> None:
+    def __init__(self, program: str, *arguments: object) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-u", "-c", _PREAMBLE + textwrap.dedent(script)],
+            command_for(program, *arguments),
             cwd=ROOT,
-            env=child_environment(),
+            env=child_environment(PYTHONUNBUFFERED="1"),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             stdin=subprocess.PIPE,
@@ -78,6 +45,15 @@ class Child:
         lines = self.wait_for(lambda lines: any(text in line for line in lines), within=within)
         return next(line for line in lines if text in line)
 
+    def tell(self, line: str) -> None:
+        assert self.process.stdin is not None
+        self.process.stdin.write(line + "\n")
+        self.process.stdin.flush()
+
+    def end(self, *, within: float = 30) -> int:
+        """Wait until it has ended by itself, and return its exit status."""
+        return self.process.wait(within)
+
     def _read(self) -> None:
         assert self.process.stdout is not None
         for line in self.process.stdout:
@@ -86,9 +62,9 @@ class Child:
 
 
 @contextmanager
-def started(script: str) -> Iterator[Child]:
-    """Run a script beside the test, and kill it where the test leaves it running."""
-    child = Child(script)
+def started(program: str, *arguments: object) -> Iterator[Child]:
+    """Start a program, and kill it at the end of the block if it is still running."""
+    child = Child(program, *arguments)
     try:
         yield child
     finally:

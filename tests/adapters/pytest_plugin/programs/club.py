@@ -1,0 +1,28 @@
+"""A service whose own suites use the tester."""
+
+import sqlalchemy as sa
+
+from pragmatic_ddd_app import Application, Job, Router, enqueue
+
+
+class Greet(Job, name="tester.greet"): ...
+
+
+router = Router()
+greeted = []
+
+
+@router.subscriber("greeting")
+def greet(job: Greet):
+    greeted.append(job.aggregate_id)
+
+
+engine = sa.create_engine("sqlite:///club.db")
+metadata = sa.MetaData()
+app = Application(engine, metadata=metadata, events=[], routers=[router], durable=True)
+metadata.create_all(engine)
+
+
+def join(name):
+    with app.session() as session, session.begin():
+        enqueue(session, Greet(aggregate_id=name))

@@ -1,0 +1,8 @@
+"""The programs of ``test_diagnosis.py``."""
+
+from tests.adapters.rocketmq.shop import an_event_manager
+
+
+def diagnose_without_a_library():
+    print(an_event_manager("events", library="none.so").diagnose_consumer())
+    print(an_event_manager("events", library="none.so", consumer="native").diagnose_consumer())

@@ -1,0 +1,15 @@
+"""The programs of ``test_new_group.py``."""
+
+import logging
+import sys
+
+from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager
+
+
+def consume(topic, group, name_server):
+    logging.basicConfig(level=logging.INFO)
+    events = an_event_manager(topic, consumer_group=group, name_server=name_server)
+    events.register_subscriber("show", OrderPaid, lambda event: print("total", event.total))
+    events.start()
+    print("started")
+    sys.stdin.readline()

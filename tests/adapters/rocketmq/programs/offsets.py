@@ -1,0 +1,13 @@
+"""The programs of ``test_offsets.py``."""
+
+import sys
+
+from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager
+
+
+def consume(topic, client, group):
+    events = an_event_manager(topic, consumer=client, consumer_group=group)
+    events.register_subscriber("show", OrderPaid, print)
+    events.start()
+    print("started")
+    sys.stdin.readline()

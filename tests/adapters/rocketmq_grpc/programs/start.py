@@ -1,0 +1,10 @@
+"""The programs of ``test_start.py``."""
+
+
+def start_under_gevent():
+    from gevent import monkey
+
+    monkey.patch_all()
+    from tests.adapters.rocketmq_grpc.shop import an_event_manager
+
+    an_event_manager("events").start()
