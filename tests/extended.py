@@ -1,6 +1,6 @@
 """Decides which tests run in ``make test-extended`` instead of ``make test``.
 
-Starting a Python interpreter and importing the library costs as much CPU time as about fifty other
+Starting a Python interpreter and importing the library costs as much CPU time as dozens of other
 tests. A test that does so needs the ``extended`` marker, and fails without it.
 """
 

@@ -1,4 +1,4 @@
-"""The variants of shared tests that run in ``make test-all``, but not in ``make test``.
+"""The variants of shared tests that run only in ``make test-all``.
 
 A ``slow`` marker on an inherited test or a shared fixture would apply to every binding, so
 ``conftest.py`` marks these by node id. It never marks a test that the documentation or a guard

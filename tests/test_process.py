@@ -34,6 +34,7 @@ def server():
         process.kill()
 
 
+@pytest.mark.extended
 def test_no_thread_responds_after_freeze_returns(server):
     # The signal alone often wins the race, so one round would prove little.
     for _ in range(30):

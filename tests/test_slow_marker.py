@@ -19,6 +19,7 @@ from tests.script import ROOT, child_environment
     ],
     ids=["cited", "not cited"],
 )
+@pytest.mark.extended
 def test_only_a_test_that_is_not_cited_can_be_slow(tmp_path, name, status):
     (tmp_path / "test_a.py").write_text(f"import pytest\n@pytest.mark.slow\ndef {name}(): ...\n")
 
@@ -35,6 +36,7 @@ def test_only_a_test_that_is_not_cited_can_be_slow(tmp_path, name, status):
     assert (name in done.stderr) == (status == pytest.ExitCode.USAGE_ERROR)
 
 
+@pytest.mark.extended
 def test_a_redundant_binding_is_slow_even_for_a_test_that_is_cited_on_another_binding():
     file = "tests/contracts/test_outbox_store.py"
     cited = {guard.test.partition("[")[0] for guard in Guard.all() if guard.test.startswith(file)}

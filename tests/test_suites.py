@@ -181,6 +181,7 @@ def test_a_suite_may_be_empty_only_in_a_phase(tmp_path, monkeypatch, phase, stat
 
 
 @pytest.mark.parametrize("part", ["kafak", "services"])
+@pytest.mark.extended
 def test_an_unknown_part_is_rejected_with_the_valid_names(part):
     done = subprocess.run(
         [sys.executable, "-m", "tests.suites", "kafka", part],
@@ -194,6 +195,7 @@ def test_an_unknown_part_is_rejected_with_the_valid_names(part):
     assert f"unknown part: {part}; choose from: acceptance, adapters, app, " in done.stderr
 
 
+@pytest.mark.extended
 def test_suites_run_concurrently_and_report_their_last_line(tmp_path):
     pipe = str(tmp_path / "pipe")
     os.mkfifo(pipe)  # opening one end blocks until the other is opened
@@ -211,6 +213,7 @@ def test_suites_run_concurrently_and_report_their_last_line(tmp_path):
 
 
 @pytest.mark.parametrize("failing", ["one", "two"])
+@pytest.mark.extended
 def test_a_failed_suite_fails_the_run_and_the_others_still_run(tmp_path, failing):
     scripts = dict.fromkeys(("one", "two"), "print('done')")
     scripts[failing] = "print('traceback'); raise SystemExit('FAILED tests/a.py::test_a')"
@@ -229,6 +232,7 @@ def test_a_failed_suite_fails_the_run_and_the_others_still_run(tmp_path, failing
     [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM), (os.kill, signal.SIGHUP)],
     ids=["Ctrl-C", "SIGTERM", "SIGHUP"],
 )
+@pytest.mark.extended
 def test_a_signal_interrupts_running_suites_and_starts_no_more(tmp_path, send, number):
     def logs():
         return {log.name: log.read_text() for log in tmp_path.iterdir()}

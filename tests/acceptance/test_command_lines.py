@@ -39,6 +39,7 @@ def test_an_unknown_argument_is_rejected(program, arguments, monkeypatch, capsys
 
 
 @pytest.mark.parametrize("program", _PROGRAMS)
+@pytest.mark.extended
 def test_help_is_printed_and_nothing_is_run(program: str) -> None:
     done = started(program, "--help")
 
@@ -46,6 +47,7 @@ def test_help_is_printed_and_nothing_is_run(program: str) -> None:
     assert done.stdout.startswith(f"usage: python -m tests.acceptance.{program}")
 
 
+@pytest.mark.extended
 def test_an_unknown_guard_is_rejected_with_the_list_of_guards() -> None:
     first = Guard.all()[0]
 

@@ -7,6 +7,8 @@ from tests.adapters.redis.shop import a_client, forget, unique
 from tests.databases import own_database
 from tests.script import run_program
 
+pytestmark = pytest.mark.extended
+
 _PROGRAMS = "tests.adapters.programs.gevent"
 
 

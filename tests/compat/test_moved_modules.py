@@ -28,6 +28,7 @@ _PROGRAMS = "tests.compat.programs.moved_modules"
         ),
     ],
 )
+@pytest.mark.extended
 def test_an_old_module_name_works_in_a_new_process(program):
     result = run_program(program, warnings="error")
 

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from collections import Counter
 
+import pytest
+
 import pragmatic_ddd.testing
 from pragmatic_ddd.testing._suite import RENAMED_TESTS
 
@@ -79,6 +81,7 @@ def pytest_runtest_logreport(report):
 """
 
 
+@pytest.mark.extended
 def test_only_the_first_definition_of_a_test_runs(tmp_path):
     (tmp_path / "test_bindings.py").write_text(BINDINGS)
     (tmp_path / "conftest.py").write_text(REPORTER)

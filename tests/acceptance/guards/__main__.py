@@ -28,7 +28,7 @@ def main() -> int:
     guards = _chosen(Guard.all())
     _copy_checkout()
     if _run(*dict.fromkeys(guard.test for guard in guards), output=None) != _PASSED:
-        print("the tests fail on the unmodified code: run `make test` first")
+        print("the tests fail on the unmodified code: run `make test test-extended` first")
         return 1
     problems = 0
     for guard in guards:

@@ -272,6 +272,7 @@ def test_the_relay_works_while_the_application_holds_its_only_connection(tmp_pat
 _WORKER = "tests.adapters.app.programs.async_worker"
 
 
+@pytest.mark.extended
 def test_run_works_until_sigterm(engine, tmp_path):
     an_app(engine, roles=[])
     commit(engine, Order(id=1).pay(7))
@@ -287,6 +288,7 @@ def test_run_works_until_sigterm(engine, tmp_path):
     assert column(engine, "SELECT status FROM outbox_message") == ["SENT"]
 
 
+@pytest.mark.extended
 def test_the_relay_command_takes_an_application(engine, tmp_path):
     an_app(engine, roles=[])
     commit(engine, Order(id=1).pay(7))

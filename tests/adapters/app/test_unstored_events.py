@@ -197,6 +197,7 @@ def test_an_event_that_is_expunged_before_the_commit_is_reported(app, reported):
         pytest.param(f"{_PROGRAMS}:fail_a_request", 0, marks=pytest.mark.slow, id="failed request"),
     ],
 )
+@pytest.mark.extended
 def test_a_process_reports_only_the_job_that_it_forgets(tmp_path, program, count):
     result = run_program(program, cwd=tmp_path)
 

@@ -406,6 +406,7 @@ def test_without_arguments_it_lists_the_commands(cli):
     assert "..." not in commands
 
 
+@pytest.mark.extended
 def test_run_relays_and_consumes_until_sigterm(cli, module, tmp_path):
     cli("schema --create --app", f"{module}:app")
     shop = sys.modules[module]
@@ -433,6 +434,7 @@ def test_run_relays_and_consumes_until_sigterm(cli, module, tmp_path):
     assert "roles: consume, relay" in err
 
 
+@pytest.mark.extended
 def test_run_once_delivers_the_due_events_and_exits(cli, module):
     cli("schema --create --app", f"{module}:app")
     shop = sys.modules[module]

@@ -38,6 +38,7 @@ def steps():
 @pytest.mark.parametrize(
     "command", ["pragmatic_ddd_cli run", "pragmatic_ddd_relay run"], ids=["cli", "relay"]
 )
+@pytest.mark.extended
 def test_a_signal_lets_the_job_finish_before_the_clean_up(command):
     done = subprocess.run(
         [sys.executable, "-m", *command.split(), "--app", f"{SERVICE}:worker"],

@@ -42,6 +42,7 @@ def serving(*arguments, cwd=None):
     assert (process.returncode, *printed) == (0, "", "")
 
 
+@pytest.mark.extended
 def test_the_console_serves_on_loopback_and_never_prints_a_given_token(store):
     with serving("--database", str(store.engine.url), "--read-only") as (client, address):
         refused = client.get(address)
@@ -52,6 +53,7 @@ def test_the_console_serves_on_loopback_and_never_prints_a_given_token(store):
     assert "Read-only" in page.text
 
 
+@pytest.mark.extended
 def test_the_console_of_an_application_lists_a_saga_without_instances(tmp_path):
     app = "tests.adapters.console.programs.lending:app"
 

@@ -367,6 +367,7 @@ def test_a_forked_process_cannot_publish_and_shuts_down_immediately() -> None:
     assert handled == [7]
 
 
+@pytest.mark.extended
 def test_delayed_calls_run_at_interpreter_exit() -> None:
     ended = run_program(
         "tests.adapters.local.programs.thread_pool_event_manager:exit_with_a_delayed_call"

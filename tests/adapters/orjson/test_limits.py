@@ -129,6 +129,7 @@ def reject_under_memory_cap():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and RLIMIT_AS")
+@pytest.mark.extended
 def test_invalid_and_oversized_events_are_rejected_under_a_memory_cap():
     child = run_program(
         "tests.adapters.orjson.test_limits:reject_under_memory_cap", timeout_seconds=110

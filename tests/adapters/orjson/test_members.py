@@ -270,6 +270,7 @@ def test_a_snapshot_shares_nothing_mutable_with_a_frozen_model():
     assert snapshot.field == Basket(lines=[Line(price=1)])
 
 
+@pytest.mark.extended
 def test_the_serializer_does_not_import_pydantic():
     done = run_program("tests.adapters.orjson.programs.members:import_the_serializer")
 

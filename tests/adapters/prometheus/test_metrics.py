@@ -205,6 +205,7 @@ def test_the_gauges_of_a_removed_subscriber_disappear(metrics):
 
 
 @needs_fork
+@pytest.mark.extended
 def test_multiprocess_mode_resets_a_removed_subscriber_of_an_exited_process(tmp_path):
     variables = {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
 
@@ -216,6 +217,7 @@ def test_multiprocess_mode_resets_a_removed_subscriber_of_an_exited_process(tmp_
 
 
 @needs_fork
+@pytest.mark.extended
 def test_multiprocess_mode_adds_counters_and_reports_the_latest_backlog(tmp_path):
     variables = {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
 

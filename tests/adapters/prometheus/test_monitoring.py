@@ -206,6 +206,7 @@ def test_the_rules_pass_their_promtool_tests():
     promtool("test", "rules", str(Path(__file__).with_name("alerts_test.yml")))
 
 
+@pytest.mark.extended
 def test_each_alert_links_to_a_section_of_the_runbook():
     runbook = (ROOT / "docs" / "how-to" / "runbook.md").read_text()
     anchors = {title.lower().replace(" ", "-") for title in re.findall(r"(?m)^## (.+)", runbook)}
@@ -217,10 +218,12 @@ def test_each_alert_links_to_a_section_of_the_runbook():
     assert set(links) <= anchors
 
 
+@pytest.mark.extended
 def test_the_dashboard_is_printed_unchanged():
     assert export("dashboard").stdout == _DASHBOARD
 
 
+@pytest.mark.extended
 def test_a_runbook_url_with_a_fragment_is_rejected():
     done = export("alerts", "--runbook-url", "https://wiki.example/outbox#top")
 

@@ -67,6 +67,7 @@ def test_expected_must_be_a_list_of_events(expected):
         assert_events([], expected)
 
 
+@pytest.mark.extended
 def test_the_plugin_imports_the_library_only_on_use_and_works_with_the_core_alone():
     done = run_program("tests.adapters.pytest_plugin.programs.assertions:use_without_extras")
 

@@ -344,6 +344,7 @@ def test_a_handler_with_allow_commit_may_commit(file_engine, prepare_sqlite, rol
     [("pytest", "2 passed"), ("unittest", "Ran 1 test")],
     ids=["pytest", "unittest"],
 )
+@pytest.mark.extended
 def test_a_whole_suite_passes(runner, summary, tmp_path):
     shutil.copy(
         Path(__file__).parent / "programs" / f"{runner}_suite.py", tmp_path / "test_club.py"

@@ -18,6 +18,8 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, metadata
 from tests.adapters.relay.shop import outbox_in
 from tests.script import ROOT, child_environment
 
+pytestmark = pytest.mark.extended
+
 _TIMEOUT_SECONDS = 40
 _APP = ["--app", "tests.adapters.relay.shop:application"]
 

@@ -12,6 +12,8 @@ import pytest
 
 from tests.unit.application.outbox.builders import eventually
 
+pytestmark = pytest.mark.extended
+
 _ROOT = Path(__file__).parents[3]
 _TIMEOUT_SECONDS = 40
 _APPS = "tests.adapters.relay.apps"

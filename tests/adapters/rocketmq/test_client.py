@@ -39,6 +39,7 @@ def test_the_environment_names_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
         load_native_library()
 
 
+@pytest.mark.extended
 def test_missing_library_error_says_what_to_install(tmp_path: Path) -> None:
     result = run_program(f"{_PROGRAMS}:load_without_a_library", variables={LIBRARY_VARIABLE: ""})
 
@@ -47,6 +48,7 @@ def test_missing_library_error_says_what_to_install(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.extended
 def test_invalid_library_file_cannot_be_loaded(tmp_path: Path) -> None:
     broken = tmp_path / "librocketmq.so"
     broken.write_text("not a library")
@@ -58,6 +60,7 @@ def test_invalid_library_file_cannot_be_loaded(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
+@pytest.mark.extended
 def test_wrong_library_is_detected(tmp_path: Path) -> None:
     other = tmp_path / "librocketmq.so"
     source = tmp_path / "other.c"
@@ -70,6 +73,7 @@ def test_wrong_library_is_detected(tmp_path: Path) -> None:
     assert "too old or not RocketMQ's C++ client" in result.stdout
 
 
+@pytest.mark.extended
 def test_unsupported_platform_is_reported() -> None:
     result = run_program(f"{_PROGRAMS}:load_on_windows")
 
@@ -97,6 +101,7 @@ def test_conflicting_client_is_reported(
         load_native_library()
 
 
+@pytest.mark.extended
 def test_without_the_python_package_the_extra_is_named() -> None:
     result = run_program(f"{_PROGRAMS}:load_without_the_package", variables={LIBRARY_VARIABLE: ""})
 
@@ -113,6 +118,7 @@ def test_log_folder_that_cannot_be_created_is_reported(tmp_path: Path) -> None:
 
 
 @needs_library
+@pytest.mark.extended
 def test_a_library_that_was_loaded_before_is_returned_again() -> None:
     result = run_program(f"{_PROGRAMS}:load_twice")
 
@@ -121,6 +127,7 @@ def test_a_library_that_was_loaded_before_is_returned_again() -> None:
 
 
 @needs_library
+@pytest.mark.extended
 def test_log_folder_is_created_and_used(tmp_path: Path) -> None:
     folder = tmp_path / "deep" / "logs"
     result = run_program(f"{_PROGRAMS}:write_logs", variables={"FOLDER": str(folder)})

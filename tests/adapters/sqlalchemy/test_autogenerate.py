@@ -321,6 +321,7 @@ def test_operations_can_be_applied_without_a_revision(name, tmp_path):
         library.validate_schema(engine, table)
 
 
+@pytest.mark.extended
 def test_the_alembic_command_needs_only_the_target_metadata(tmp_path):
     project = Project(tmp_path, None)
     env = project.folder / "env.py"
@@ -340,6 +341,7 @@ def test_the_alembic_command_needs_only_the_target_metadata(tmp_path):
     assert "import pragmatic_ddd" not in revision.read_text()
 
 
+@pytest.mark.extended
 def test_alembic_is_optional_and_may_be_imported_after_the_package():
     done = run_program("tests.adapters.sqlalchemy.programs.autogenerate:import_alembic_last")
 

@@ -16,6 +16,8 @@ from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.sequences import engine_of, sequences_on
 from tests.script import needs_fork, run_program
 
+pytestmark = pytest.mark.extended
+
 _PROGRAMS = "tests.adapters.sqlalchemy.programs.segment_allocator_processes"
 
 

@@ -79,6 +79,7 @@ def test_a_partial_model_drops_only_the_users_indexes(name, tmp_path):
         assert differences(engine, model.metadata) == [("remove_index", "events_by_attempts")]
 
 
+@pytest.mark.extended
 def test_tables_are_kept_if_alembic_is_imported_last():
     done = run_program("tests.adapters.sqlalchemy.programs.table_catalog:import_alembic_last")
 

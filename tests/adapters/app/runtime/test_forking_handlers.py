@@ -18,6 +18,7 @@ pytestmark = needs_fork
     [["-m", _WORKER], ["-m", "pragmatic_ddd_relay", "run", "--app", f"{_WORKER}:app"]],
     ids=["app.run", "relay"],
 )
+@pytest.mark.extended
 def test_a_signal_to_a_forked_child_stops_the_child_and_not_the_worker(command, tmp_path):
     with subprocess.Popen(
         [sys.executable, *command],

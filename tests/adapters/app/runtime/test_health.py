@@ -70,6 +70,7 @@ def test_metrics_are_served_if_they_have_an_exposition(engine, caplog):
     assert app.health_response("/")[1] == an_app(engine).health_response("/metrics")[1] == 404
 
 
+@pytest.mark.extended
 def test_a_worker_serves_the_endpoints_on_loopback_until_it_stops(engine):
     command = command_for("tests.adapters.app.runtime.programs.health:serve", str(engine.url))
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}

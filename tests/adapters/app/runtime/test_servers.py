@@ -131,6 +131,7 @@ def _running(command, folder, variables, **options):
     ],
     indirect=["variables"],
 )
+@pytest.mark.extended
 def test_preloaded_gunicorn_workers_deliver_every_event_and_stop(variables, starts, tmp_path):
     pytest.importorskip("gunicorn")
     pytest.importorskip("celery")  # the service imports it

@@ -30,12 +30,14 @@ _STORIES = [
 
 
 @pytest.mark.parametrize("story", _STORIES)
+@pytest.mark.extended
 def test_forking_does_not_block(story: str, tmp_path: Path) -> None:
     done = run_program(story, timeout_seconds=60, variables={"FOLDER": str(tmp_path)})
 
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.extended
 def test_a_fork_waits_for_a_connection_on_its_way_back_into_the_pool(tmp_path: Path) -> None:
 
     done = run_program(f"{_PROGRAMS}:fork_during_checkin", variables={"FOLDER": str(tmp_path)})

@@ -27,6 +27,8 @@ from tests.databases import (
 from tests.script import needs_fork, run_program
 from tests.unit.application.outbox.builders import eventually
 
+pytestmark = pytest.mark.extended
+
 _PROGRAMS = "tests.adapters.sqlalchemy.connections.programs.forking_processes"
 
 _TIMEOUT_SECONDS = 60

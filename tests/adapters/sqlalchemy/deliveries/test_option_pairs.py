@@ -136,6 +136,7 @@ def _short_booking_horizon(monkeypatch):
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("_short_booking_horizon")
 @pytest.mark.parametrize(("database", "seed", "part"), list(runs()), indirect=["database"])
+@pytest.mark.extended
 def test_each_pair_keeps_order_applies_events_once_and_starves_no_aggregate(
     database, seed, part, new_engine, time_out
 ):

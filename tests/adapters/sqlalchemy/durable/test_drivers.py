@@ -249,6 +249,7 @@ def observer(database_name, scheme, tmp_path):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("database_name", "scheme"), list(every_driver()))
+@pytest.mark.extended
 def test_every_feature_works_on_every_driver(observer, scheme, caplog, monkeypatch):
     monkeypatch.setattr(
         "pragmatic_ddd_app.runtime.read_model_loop._POLL_INTERVAL", 400 * MILLISECOND

@@ -141,6 +141,7 @@ def database() -> Iterator[InboxDatabase]:
 @pytest.mark.parametrize("kind", INBOXES)
 @given(story=_stories())
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@pytest.mark.extended
 def test_each_effect_is_applied_once(
     database: InboxDatabase, kind: str, story: tuple[list[Counted], list[Delivery]]
 ) -> None:

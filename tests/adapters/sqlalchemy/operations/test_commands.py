@@ -247,6 +247,7 @@ def test_a_user_without_grants_still_sees_the_outbox(run, shop, new_engine):
     assert (without_sagas.code, without_sagas.json["sagas"]) == (0, None)
 
 
+@pytest.mark.extended
 def test_run_once_handles_due_deliveries_and_the_events_that_they_raise(shop):
     publish(an_app(shop.engine, roles=[]), "a1 a2")
     app = "tests.adapters.sqlalchemy.operations.programs.chain:app"

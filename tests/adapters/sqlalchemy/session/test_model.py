@@ -51,6 +51,7 @@ def tell_stories(
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.extended
 def test_random_session_operations_match_the_model_on_sqlite(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -191,6 +191,7 @@ def test_a_handler_may_use_a_session_of_its_own(shop: Shop) -> None:
     assert shop.rows() == ["order.placed", "order.paid"]
 
 
+@pytest.mark.extended
 def test_a_process_that_dies_right_after_the_commit_has_stored_its_event(
     shop: Shop, tmp_path: Path
 ) -> None:

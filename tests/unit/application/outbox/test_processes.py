@@ -6,6 +6,8 @@ import pytest
 
 from tests.script import needs_fork, run_program
 
+pytestmark = pytest.mark.extended
+
 _PROGRAMS = "tests.unit.application.outbox.programs.processes"
 
 _TIMEOUT_SECONDS = 40
