@@ -7,7 +7,20 @@ import pickle
 import pkgutil
 import sys
 
+_frames = []
+
+
+def _keep_first_frame(frame, _event, _argument) -> None:
+    """Keep the function's variables alive until the exit, like those of a script.
+
+    The library's exit handlers hold weak references, so they ignore a collected object.
+    """
+    sys.setprofile(None)
+    _frames.append(frame)
+
+
 if __name__ == "__main__":
     function = pkgutil.resolve_name(sys.argv[1])
     arguments = pickle.loads(bytes.fromhex(sys.argv[2]))
+    sys.setprofile(_keep_first_frame)
     function(*arguments)

@@ -25,7 +25,7 @@ from tests.adapters.rocketmq.shop import (
 )
 
 topic = unique("ends")
-# Clients and sockets must still be referenced when the interpreter exits.
+# The clients must still be referenced when the interpreter exits.
 _kept = []
 
 
@@ -97,7 +97,6 @@ def exit_while_sending():
 def exit_while_a_send_hangs():
     producer = _a_producer()
     silent = socket.create_server(("127.0.0.1", 0))
-    _kept.append(silent)
     producer.name_servers = NameServers.parse(f"127.0.0.1:{silent.getsockname()[1]}")
     producer.send_timeout = timedelta(seconds=1)
     producer.start()

@@ -16,9 +16,6 @@ from tests.adapters.rocketmq_grpc.shop import (
     an_event_manager,
 )
 
-# A client must still be referenced when the interpreter exits.
-_kept = []
-
 
 def fork_after_start(topic):
     manager = an_event_manager(topic)
@@ -98,7 +95,6 @@ def fork_repeatedly(topic):
 def end_without_shutdown(topic, group, ending):
     handled = threading.Event()
     manager = an_event_manager(topic, consumer_group=group)
-    _kept.append(manager)
     manager.register_subscriber("note", OrderPaid, lambda event: handled.set())
     manager.start()
     manager.publish(OrderPaid(aggregate_id="order-1"))
