@@ -7,6 +7,7 @@ from tests.databases import EVERY_DATABASE
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE)
+@pytest.mark.extended
 def test_an_interrupted_commit_stores_both_change_and_event_or_neither(database, tmp_path):
     figures = run_on(database, step=101, folder=tmp_path)
 
