@@ -156,6 +156,7 @@ def test_a_claim_token_is_written():
 def test_a_claim_token_is_read():
     token = "3!Ab-d_fGh/6955b900/worker-1:42"
 
+    assert claim_tokens.stopping_token(token) == f"shutdown-{token}"
     assert claim_tokens.holder_of(token) == ("worker-1:42", dt.datetime(2026, 1, 1, tzinfo=dt.UTC))
     assert claim_tokens.revoked_index(token) == 3
     assert claim_tokens.original_token(token) == "Ab-d_fGh/6955b900/worker-1:42"

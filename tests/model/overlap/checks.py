@@ -66,14 +66,18 @@ class Outcome:
         for effect in sorted({*self._statuses, *self._effects}):
             status = self._statuses.get(effect)
             count = self._effects.count(effect)
-            if count != (1 if status == "DONE" else 0):
+            expected = {1 if status == "DONE" else 0}
+            if effect in self._ledger.late_successes:  # the new owner may have been first
+                expected = {0, 1} if status == "DONE" else set()
+            if count not in expected:
                 subscriber, number = effect
                 yield f"event {number} is {status} for {subscriber}, with {count} effect(s)"
 
     def _wrong_order(self) -> Iterator[str]:
+        is_ordered = self._setup.is_versioned and self._setup.options.get("ordered", True)
         for subscriber in self._setup.subscribers:
             numbers = [number for name, number in self._effects if name == subscriber]
-            if self._setup.is_versioned and numbers != sorted(numbers):
+            if is_ordered and numbers != sorted(numbers):
                 yield f"{subscriber} has handled the events in the order {numbers}"
         for index, (subscriber, number) in enumerate(self._effects):
             is_early = (MAIN, number) in self._effects[index:]

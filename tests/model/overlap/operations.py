@@ -13,12 +13,10 @@ from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import Reservation, StoredMessage
 from tests.databases import READ_COMMITTED
 from tests.model.overlap.database import Database
-from tests.model.overlap.system import AGGREGATE, LEASE, MAIN, Process, message_id_of
+from tests.model.overlap.system import AGGREGATE, LEASE, MAIN, Effect, Process, message_id_of
 
 FIRST_EVENT = 1
 POSTPONED_EVENT = 9
-
-Effect = tuple[str, int]
 
 
 @attrs.define
@@ -32,6 +30,7 @@ class Ledger:
         replaced: The events of timers that may have fired before they were replaced.
         skipped: The events that an operator has skipped for the main subscriber.
         effects_at_erasure: The effects that existed when an erasure returned.
+        late_successes: The calls without a session whose late success was accepted.
         is_renamed: Whether the main subscriber has its new name.
     """
 
@@ -41,6 +40,7 @@ class Ledger:
     replaced: frozenset[int] = frozenset()
     skipped: frozenset[int] = frozenset()
     effects_at_erasure: frozenset[Effect] | None = None
+    late_successes: frozenset[Effect] = frozenset()
     is_renamed: bool = False
     _last_number: int = 0
 
@@ -98,6 +98,19 @@ def fail(context: Context) -> None:
         if queue.finished < len(queue.deliveries):
             queue.result = DeliveryResult(status=DeliveryStatus.FAILED, error="error", counted=True)
     context.owner.release()
+
+
+def succeed_late(context: Context) -> None:
+    """The owner's calls, which used no session, succeed after its claims have expired."""
+    done = context.owner.succeed_late()
+    context.ledger.late_successes |= set(done)
+    context.owner.release()
+
+
+def shut_down(context: Context) -> None:
+    """The owner records its shutdown, and its calls then finish."""
+    context.owner.store.abandon(context.owner.queues)
+    _finish(context.owner)
 
 
 def renew(context: Context) -> None:
@@ -207,4 +220,4 @@ def _publish(context: Context, *, may_claim_on_insert: bool) -> None:
 Operation = Callable[[Context], None]
 
 # They share the owner's claims, so a scenario has at most one of them.
-OWNER_OPERATIONS = frozenset({finish, fail, renew, send})
+OWNER_OPERATIONS = frozenset({finish, fail, succeed_late, shut_down, renew, send})

@@ -15,6 +15,7 @@ SETUPS = {
     "dependent": Setup(has_dependent=True),
     "latest_only": Setup(options={"latest_only": True}),
     "jobs": Setup(is_versioned=False),
+    "unordered": Setup(options={"ordered": False}),
     # A claim takes only one delivery, so that others stay in the line.
     "fair": Setup(options={"fair_by": TENANT_HEADER}, claim_limit=1),
     "fair_jobs": Setup(options={"fair_by": TENANT_HEADER}, claim_limit=1, is_versioned=False),
@@ -51,6 +52,13 @@ def all_done(context: Context) -> None:
 def expired(context: Context) -> None:
     claimed(context)
     context.database.age("durable_queue", "due_at", 2 * LEASE)
+
+
+def taken_over(context: Context) -> None:
+    """Another process has recovered the owner's expired claims, and has not started them."""
+    expired(context)
+    context.process.claim()
+    context.process.release()
 
 
 def dead(context: Context) -> None:
@@ -142,6 +150,7 @@ _OUTBOX = ("plain", "jobs")
 _OF_ANYONE = (op.store, op.redeliver, op.work, op.skip)
 _OF_FAIR_LINES = (op.store, op.work, op.skip)
 _OF_OWNER = (op.finish, op.fail)
+_OF_LATE_SUCCESS = (op.succeed_late, op.redeliver, op.work, op.skip)
 _SENDERS = (op.publish, op.publish_unclaimed, op.relay)
 _OF_READ_MODELS = (op.load, op.rebuild, op.publish, op.work, op.finish, op.erase)
 
@@ -154,6 +163,9 @@ GROUPS = (
     Group(_QUEUES, dead, (*_OF_ANYONE, op.replay)),
     Group(["plain"], claimed, (*_OF_ANYONE, op.renew), focus=(op.renew,)),
     Group(["plain"], expired, (*_OF_ANYONE, op.renew), focus=(op.renew,)),
+    Group(["plain"], expired, (op.work, op.skip, op.shut_down), focus=(op.shut_down,)),
+    Group(["jobs"], expired, _OF_LATE_SUCCESS, focus=(op.succeed_late,)),
+    Group(["unordered"], taken_over, (*_OF_LATE_SUCCESS, op.erase), focus=(op.succeed_late,)),
     Group(_FAIR, pending, _OF_FAIR_LINES, focus=(op.work,)),
     Group(_FAIR, claimed, (*_OF_FAIR_LINES, *_OF_OWNER), focus=(op.work,)),
     Group(_FAIR, expired, (*_OF_FAIR_LINES, *_OF_OWNER), focus=(op.work,)),

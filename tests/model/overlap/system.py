@@ -36,6 +36,8 @@ AGGREGATE = ("thing", "a")
 TENANT_HEADER = "tenant"
 LEASE = dt.timedelta(minutes=30)
 
+Effect = tuple[str, int]
+
 _ROLES = ("write", "relay", "consume")
 _BATCH_SIZE = 10
 
@@ -220,6 +222,22 @@ class Process:
                         self.store.complete_in(connection, [delivery])
                         connection.execute(self._effects.insert(), effect)
                     queue.finished += 1
+
+    def succeed_late(self) -> list[Effect]:
+        """Record the success of each claim's next call, which used no session.
+
+        Returns:
+            The subscribers and events that the store reports as DONE.
+        """
+        deliveries = [queue.deliveries[queue.finished] for queue in self.queues]
+        done = self.store.complete_late(deliveries)
+        for queue in self.queues:
+            queue.finished += queue.deliveries[queue.finished] in done
+        subscribers = {queue.key: queue.subscriber for queue in self.queues}
+        return [
+            (subscribers[delivery.queue_key], number_of(delivery.message.message_id))
+            for delivery in done
+        ]
 
     def release(self) -> None:
         """Release the claimed queues, except those that another transaction has locked."""

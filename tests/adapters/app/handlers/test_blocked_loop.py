@@ -1,0 +1,127 @@
+"""A handler that blocks the event loop or the whole process is named, and fails no other."""
+
+import asyncio
+import ctypes
+import datetime as dt
+import threading
+import time
+
+import pytest
+
+from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
+from pragmatic_ddd_app import Retry
+from tests.adapters.sqlalchemy.durable.service import HOUR, Echo, Step, publish, rows, states
+from tests.waiting import eventually
+
+ONCE = Retry(attempts=1)
+
+
+def detail(app):
+    return app.health().components["subscribers"].detail
+
+
+def test_a_blocked_loop_is_named_and_gets_no_more_events(app, database, wake, caplog):
+    @app.subscriber("render")
+    async def render(event: Step):
+        wake.wait(30)
+
+    @app.subscriber("notify")
+    async def notify(event: Echo):
+        pass
+
+    handled = []
+    app.subscriber("audit", event_type=Echo)(handled.append)
+    with app:
+        publish(app, "a1")
+        eventually(lambda: "subscriber 'render' has blocked the event loop" in caplog.text)
+        publish(app, "b1", Echo)
+        eventually(lambda: handled)
+        claimed = rows(database, "SELECT claimed FROM durable_queue WHERE subscriber = 'notify'")
+        is_live = app.health().is_live
+        blockage = detail(app)
+        wake.set()
+        eventually(lambda: states(database) == [("DONE", 0)] * 3)
+        assert "blocked" not in detail(app)
+    assert (claimed, is_live) == ([(0,)], True)
+    assert "blocked by subscriber 'render'" in blockage
+    assert "wake.wait(30)" in caplog.text
+
+
+def test_the_clock_of_a_neighbour_stops(app, database, wake):
+    neighbours = []
+    has_rendered = asyncio.Event()
+
+    @app.subscriber("notify", timeout=HOUR, retry=ONCE)
+    async def notify(event: Echo):
+        neighbours.append(current_call.get())
+        await has_rendered.wait()
+
+    @app.subscriber("render")
+    async def render(event: Step):
+        wake.wait(30)
+        has_rendered.set()
+
+    with app:
+        publish(app, "b1", Echo)
+        eventually(lambda: neighbours)
+        publish(app, "a1")
+        eventually(lambda: "blocked" in detail(app))
+        (call,) = neighbours
+        readings = {call.remaining_seconds() for _ in range(100)}
+        wake.set()
+        eventually(lambda: states(database) == [("DONE", 0)] * 2)
+    assert len(readings) == 1
+    assert call.remaining_seconds() < readings.pop()
+
+
+@pytest.mark.parametrize("is_in_child_task", [False, True])
+def test_liveness_fails_beyond_the_timeout(app, wake, is_in_child_task):
+    async def block():
+        wake.wait(30)
+
+    @app.subscriber("render", timeout=dt.timedelta(seconds=2), retry=ONCE)
+    async def render(event: Step):
+        await (asyncio.create_task(block()) if is_in_child_task else block())
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: not app.health().is_live)
+        wake.set()
+        eventually(lambda: app.health().is_live)
+
+
+def test_a_stall_of_the_process_does_not_use_up_a_timeout(app, database):
+    is_notifying = threading.Event()
+    has_solved = threading.Event()
+    postponed_seconds = []
+
+    @app.subscriber("notify", timeout=HOUR)
+    def notify(event: Echo):
+        call = current_call.get()
+        eventually(lambda: call._ticked_at)
+        before = call.remaining_seconds() + time.monotonic()
+        is_notifying.set()
+        has_solved.wait(30)
+        postponed_seconds.append(call.remaining_seconds() + time.monotonic() - before)
+
+    @app.subscriber("solve")
+    def solve(event: Step):
+        is_notifying.wait(30)
+        ctypes.PyDLL(None).usleep(1_500_000)  # it keeps the GIL
+        has_solved.set()
+
+    with app:
+        publish(app, "b1", Echo)
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("DONE", 0)] * 2)
+    assert postponed_seconds[0] > 1
+
+
+def test_overlapping_pauses_count_once():
+    call = HandlerCall(HOUR, may_repeat=True)
+    call.stop_clock(since=time.monotonic() - 100)  # before the call began
+    with call.paused():
+        stopped = call.remaining_seconds()
+    assert call.remaining_seconds() == stopped <= HOUR.total_seconds()
+    call.start_clock()
+    eventually(lambda: call.remaining_seconds() < stopped)
