@@ -1,6 +1,7 @@
 """Runs the event loop of a worker, which a handler must not be able to end."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -31,6 +32,11 @@ def run_main(coroutine: Coroutine[Any, Any, T], may_hang: Callable[[], bool] = l
         return task.result()
     finally:
         if may_hang():
-            start_thread("close-loop", runner.close).join(_CLOSE_SECONDS)
+            start_thread("close-loop", lambda: _close_in_thread(runner)).join(_CLOSE_SECONDS)
         else:
             runner.close()
+
+
+def _close_in_thread(runner: asyncio.Runner) -> None:
+    with contextlib.suppress(ValueError):  # only the main thread can remove signal handlers
+        runner.close()

@@ -1,4 +1,4 @@
-"""Fork and exit hooks, and checks for gevent monkey-patching."""
+"""Fork and exit hooks, the threads that delay an exit, and checks for gevent monkey-patching."""
 
 import atexit
 import contextlib
@@ -10,6 +10,7 @@ import threading
 import traceback
 import weakref
 from collections.abc import Callable
+from types import FrameType
 
 from pragmatic_ddd.errors import ConfigurationError
 
@@ -81,6 +82,21 @@ def call_before_thread_pools_close(method: Callable[[], None]) -> None:
         threading._register_atexit(call)  # type: ignore[attr-defined]  # noqa: SLF001  # see above
 
 
+def has_awaited_threads() -> bool:
+    """Return whether Python would wait for another thread at exit."""
+    return bool(_awaited_threads())
+
+
+def busy_pool_threads() -> set[threading.Thread]:
+    """Return the threads of ``concurrent.futures`` that are working or manage a process pool."""
+    return {
+        thread
+        for thread, frame in _awaited_threads().items()
+        # An idle thread waits for its queue in native code, directly in the pool's own function.
+        if _is_in_pool(frame) and frame.f_code.co_name != "_worker"
+    }
+
+
 def reject_gevent(component: str) -> None:
     """Raise if gevent has replaced threads with greenlets.
 
@@ -129,16 +145,22 @@ def _weak_callback(method: Callable[[], None]) -> Callable[[], None]:
 
 
 def _has_program_threads() -> bool:
-    """Return whether Python will wait for a thread that does not belong to a pool."""
+    return not all(map(_is_in_pool, _awaited_threads().values()))
+
+
+def _awaited_threads() -> dict[threading.Thread, FrameType]:
+    """Return the current frame of each thread for which Python waits at exit."""
     frames = sys._current_frames()  # noqa: SLF001  # documented
-    for thread in threading.enumerate():
-        frame = frames.get(thread.ident or 0)
-        if thread.daemon or thread is threading.current_thread() or frame is None:
-            continue
-        modules = (caller.f_globals.get("__name__") for caller, _ in traceback.walk_stack(frame))
-        if not any(module in _POOL_MODULES for module in modules):
-            return True
-    return False
+    return {
+        thread: frames[thread.ident]
+        for thread in threading.enumerate()
+        if not thread.daemon and thread is not threading.main_thread() and thread.ident in frames
+    }
+
+
+def _is_in_pool(frame: FrameType) -> bool:
+    callers = (caller for caller, _ in traceback.walk_stack(frame))
+    return any(caller.f_globals.get("__name__") in _POOL_MODULES for caller in callers)
 
 
 def _is_patched() -> bool:

@@ -74,8 +74,8 @@ class ClaimedDelivery:
         attempts: The failures that count toward the limit.
         failures: All failures.
         takeovers: How often a claim on it has expired. It also fences the previous owners.
-        crashes: How often a claim expired after ``mark_started``. A shutdown, an outage and a
-            replay reset it.
+        crashes: How often a claim expired after ``mark_started``. A shutdown, an outage, a
+            replay and a call that ends with a result reset it.
     """
 
     id: int
@@ -132,6 +132,7 @@ class DeliveryResult:
         open_marks: The attempt's marks of its queue's next deliveries. If a statement has committed
             them early, the release restores those deliveries as dead letters.
         is_committed_early: Whether that is already known, and reported.
+        crashes: The delivery's crashes that still count, because the handler was not called.
         is_cancelled: Whether its task was cancelled, which does not stop the task's threads.
     """
 
@@ -145,6 +146,7 @@ class DeliveryResult:
     saga_key: str | None = None
     open_marks: Sequence[OpenMark] = ()
     is_committed_early: bool = False
+    crashes: int = 0
     is_cancelled: bool = False
 
 
@@ -372,6 +374,9 @@ class IDeliveryStore(Protocol):
     @abstractmethod
     def mark_started(self, delivery: ClaimedDelivery) -> bool:
         """Record that a handler is about to run. Return ``False`` if the claim was lost."""
+
+    def unmark_started(self, delivery: ClaimedDelivery) -> None:
+        """Undo ``mark_started``, because the handler was not called. By default, do nothing."""
 
     @abstractmethod
     def complete(self, deliveries: Sequence[ClaimedDelivery]) -> None:

@@ -124,13 +124,6 @@ class DurableRuntime:
             metrics=messaging.metrics,
         )
 
-    @property
-    def has_unfinished_calls(self) -> bool:
-        """Whether a handler is running, even if it was cancelled or abandoned."""
-        scheduler = self.scheduler
-        is_late = bool(scheduler.running()) or scheduler.late_calls.exist
-        return is_late or scheduler.abandoned_handlers > 0
-
     def register(self) -> None:
         """Make all processes of the group store events for these subscribers."""
         for model in self._read_models:

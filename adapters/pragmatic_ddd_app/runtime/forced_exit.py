@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import multiprocessing
 import os
 import sys
 import time
@@ -10,6 +11,7 @@ from typing import Self
 
 import attrs
 
+from pragmatic_ddd.application.process import has_awaited_threads
 from pragmatic_ddd.application.threads import start_thread
 
 _logger = logging.getLogger(__name__)
@@ -48,13 +50,16 @@ class ForcedExit:
 
     def _exit_unless_finished(self, exit_code: int) -> None:
         time.sleep(_EXIT_SECONDS)
-        if self.is_needed():
+        if self.is_needed() and has_awaited_threads():
             _logger.warning("exiting without waiting for the threads of unfinished handlers")
             _exit(exit_code)
 
 
 def _exit(exit_code: int) -> None:
     try:
+        # The workers of a process pool would continue the job beside its successor.
+        for child in multiprocessing.active_children():
+            child.kill()
         logging.shutdown()
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(OSError, ValueError):  # it is closed

@@ -78,7 +78,7 @@ class Lifecycle:
     def has_unfinished_calls(self) -> bool:
         """Return whether a durable handler of the latest start is still running."""
         durable = None if self.runtime is None else self.runtime.durable
-        return durable is not None and durable.has_unfinished_calls
+        return durable is not None and durable.scheduler.has_unfinished_calls
 
     def start(self, roles: object, selection: Selection) -> None:
         with self._lock:
@@ -167,7 +167,7 @@ class Lifecycle:
     ) -> None:
         """Stay in a lifespan until SIGINT or SIGTERM. A second signal ends the process at once."""
         on_stuck = None if self.forced_exit is None else self.forced_exit.exit_without_clean_up
-        with StopSignals(self.application.shutdown, on_stuck) as signals:
+        with StopSignals(self.application.shutdown, self.has_unfinished_calls, on_stuck) as signals:
             async with lifespan:
                 on_start()
                 await signals.received.wait()

@@ -29,17 +29,27 @@ _END = 0  # not a signal's number
 class StopSignals:
     """Handles the signals during a block in the main task. A second signal ends the process.
 
+    That takes the main thread, so it has no effect while native code blocks the loop.
+
     Args:
         shut_down: Called in a thread if the loop is blocked after the signal.
-        on_stuck: Called if it is still blocked after that.
+        has_unfinished_calls: Returns whether a handler is still running.
+        on_stuck: Called if the loop is still blocked after the shutdown.
 
     Attributes:
         received: Set by the first signal.
     """
 
-    def __init__(self, shut_down: Callable[[], None], on_stuck: Callable[[], None] | None) -> None:
+    def __init__(
+        self,
+        shut_down: Callable[[], None],
+        has_unfinished_calls: Callable[[], bool],
+        on_stuck: Callable[[], None] | None,
+    ) -> None:
         self.received = asyncio.Event()
         self._shut_down = shut_down
+        self._has_unfinished_calls = has_unfinished_calls
+        self._has_exited = False
         self._on_stuck = on_stuck or _report_stuck
         self._loop = asyncio.get_running_loop()
         self._main_task = asyncio.current_task()
@@ -57,6 +67,7 @@ class StopSignals:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._has_exited = True
         for number, handler in self._earlier_handlers.items():
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
         current = signal.set_wakeup_fd(self._earlier_descriptor)
@@ -101,13 +112,15 @@ class StopSignals:
             time.sleep(_POLL_SECONDS)
 
     def _is_blocked_for(self, seconds: float) -> bool:
-        """Wait for the loop. The main task may block it, as the lifespan's clean-up can."""
+        """Wait for the loop. The lifespan's clean-up, which follows the block, may block it."""
         has_responded = threading.Event()
         with contextlib.suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(has_responded.set)
         if has_responded.wait(seconds) or self._main_task is None or self._main_task.done():
             return False
-        return asyncio.current_task(self._loop) is not self._main_task
+        if asyncio.current_task(self._loop) is self._main_task:
+            return False
+        return not self._has_exited or self._has_unfinished_calls()
 
 
 def _report_stuck() -> None:

@@ -271,9 +271,9 @@ class QueueRows:
         self.reschedule(connection, [row for row in queues.values() if not row["claim_token"]])
         return outcomes
 
-    def mark_started(self, connection: sa.Connection, delivery: ClaimedDelivery) -> bool:
-        """See ``IDeliveryStore.mark_started``."""
-        parameters = _identity_of(delivery) | {"starts": delivery.crashes + 1}
+    def set_starts(self, connection: sa.Connection, delivery: ClaimedDelivery, starts: int) -> bool:
+        """Store the number of recorded starts. Return ``False`` if the claim was lost."""
+        parameters = _identity_of(delivery) | {"starts": starts}
         return self._start.on(connection).execute(connection, parameters).rowcount == 1
 
     def renew(
@@ -365,7 +365,7 @@ class QueueRows:
     ) -> None:
         """Dead-letter the first delivery of a locked queue, without an attempt."""
         result = DeliveryResult(status=DeliveryStatus.FAILED, error=error)
-        self._fail.execute(connection, [_failure(connection, now, row, result, crashes=0)])
+        self._fail.execute(connection, [_failure(connection, now, row, result)])
 
     def _lock_own_rows(
         self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
@@ -494,12 +494,12 @@ class QueueRows:
                 mark = marks[delivery.id]
                 result = self._early_commits.restore(connection, claim, queues[claim.key], mark)
                 if result is not None:
-                    failures.append(_failure(connection, now, row, result, delivery.crashes))
+                    failures.append(_failure(connection, now, row, result))
             elif claim.result is None:
                 parameters = _identity_of(delivery)
                 self._complete_one.on(connection).execute(connection, parameters)
             elif delivery is claim.deliveries[claim.finished]:
-                failures.append(_failure(connection, now, row, claim.result, delivery.crashes))
+                failures.append(_failure(connection, now, row, claim.result))
         self._fail.execute(connection, failures)
         return busy
 
@@ -596,11 +596,7 @@ def _keyed(keys: Iterable[str]) -> list[QueueKey]:
 
 
 def _failure(
-    connection: sa.Connection,
-    now: dt.datetime,
-    row: DeliveryAttempts,
-    result: DeliveryResult,
-    crashes: int,
+    connection: sa.Connection, now: dt.datetime, row: DeliveryAttempts, result: DeliveryResult
 ) -> Values:
     is_dead = result.status is DeliveryStatus.FAILED
     return {
@@ -609,7 +605,7 @@ def _failure(
         "status_at": time_text(connection, now if is_dead else utc(row["status_at"])),
         "attempts": row["attempts"] + result.counted,
         "failures": row["failures"] + 1,
-        "is_started": crashes,  # as before this attempt, which has ended without one
+        "is_started": result.crashes,
         "due_at": time_text(connection, now + result.retry_in),
         "last_error": truncated(result.error, MAX_ERROR_LENGTH),
         "traceback": truncated(result.traceback[-MAX_TRACEBACK_LENGTH:], MAX_TRACEBACK_LENGTH),

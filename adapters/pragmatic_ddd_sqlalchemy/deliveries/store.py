@@ -209,7 +209,12 @@ class SqlAlchemyDeliveryStore:
 
     def mark_started(self, delivery: ClaimedDelivery) -> bool:
         return self._transactions.write(
-            lambda connection: self._queues.mark_started(connection, delivery)
+            lambda connection: self._queues.set_starts(connection, delivery, delivery.crashes + 1)
+        )
+
+    def unmark_started(self, delivery: ClaimedDelivery) -> None:
+        self._transactions.write(
+            lambda connection: self._queues.set_starts(connection, delivery, delivery.crashes)
         )
 
     def is_any_skipped(self, deliveries: Sequence[ClaimedDelivery]) -> bool:

@@ -28,7 +28,8 @@ _logger = logging.getLogger(__name__)
 MAX_ISOLATED_CRASHES = 3
 
 _TURN_WAIT_SECONDS = 1.0
-# A call that takes longer must not keep the whole process waiting.
+# Neither the other calls nor the suspect may keep the whole process waiting for long.
+_EXCLUSIVE_SECONDS = 60.0
 _DRAIN_SECONDS = 10.0
 _POLL_SECONDS = 0.05
 
@@ -39,16 +40,17 @@ def is_poison(delivery: ClaimedDelivery) -> bool:
 
 
 class Isolation:
-    """Lets the suspects of a process take turns. Thread-safe.
-
-    Attributes:
-        is_exclusive: Whether a suspect has its last turn, during which no other call may start.
-    """
+    """Lets the suspects of a process take turns. Thread-safe."""
 
     def __init__(self, supervisor: CallSupervisor) -> None:
-        self.is_exclusive = False
+        self._exclusive_until = 0.0
         self._supervisor = supervisor
         self._turn = threading.Lock()
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether a suspect has begun its last turn, so that no other call may start."""
+        return time.monotonic() < self._exclusive_until
 
     @contextlib.contextmanager
     def turn(self, subscriber: DurableSubscriber, delivery: ClaimedDelivery) -> Iterator[bool]:
@@ -58,20 +60,21 @@ class Isolation:
             yield False
             return
         try:
-            self.is_exclusive = delivery.crashes == MAX_ISOLATED_CRASHES
+            is_last = delivery.crashes == MAX_ISOLATED_CRASHES
             _logger.warning(
                 "event %s was running in subscriber %r when its process crashed or stalled, so %s",
                 delivery.message.message_id,
                 subscriber.name,
-                "this process starts no other handler until it has ended"
-                if self.is_exclusive
+                "this process starts no other handler for up to a minute"
+                if is_last
                 else "it runs apart from other such events",
             )
-            if self.is_exclusive:
+            if is_last:
+                self._exclusive_until = time.monotonic() + _EXCLUSIVE_SECONDS
                 self._wait_for_other_calls(subscriber)
             yield True
         finally:
-            self.is_exclusive = False
+            self._exclusive_until = 0.0
             self._turn.release()
 
     def _wait_for_other_calls(self, subscriber: DurableSubscriber) -> None:

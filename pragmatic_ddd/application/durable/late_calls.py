@@ -6,6 +6,7 @@ shutdown: the program can continue, and Python waits for thread pools at exit.
 
 import contextlib
 import logging
+import threading
 import time
 from collections.abc import Callable, Sequence
 
@@ -14,6 +15,7 @@ from pragmatic_ddd.application.durable.leases import Leases
 from pragmatic_ddd.application.durable.loop_watch import LoopWatch
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.permanent_failures import failure_level
+from pragmatic_ddd.application.process import busy_pool_threads
 from pragmatic_ddd.application.threads import JoinableThread
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
@@ -44,6 +46,7 @@ class LateCalls:
         self._leases = leases
         self._loop = loop
         self._ended: list[ClaimedQueue] = []
+        self._pool_threads: dict[ClaimedQueue, set[threading.Thread]] = {}
         self._thread = JoinableThread("durable-late-calls", self._run)
 
     @property
@@ -114,5 +117,12 @@ class LateCalls:
         time.sleep(_TICK_SECONDS)
 
     def _may_have_threads(self, queue: ClaimedQueue) -> bool:
-        """Return whether ``asyncio.to_thread`` may be continuing the work of a cancelled call."""
-        return queue.result is not None and queue.result.is_cancelled and not self._loop.is_closed
+        """Return whether a pool may be continuing the work of a cancelled call.
+
+        Nothing shows whose work a thread does, so any that has been busy since then counts.
+        """
+        if queue.result is None or not queue.result.is_cancelled:
+            return False
+        busy = busy_pool_threads()
+        self._pool_threads[queue] = self._pool_threads.get(queue, busy) & busy
+        return bool(self._pool_threads[queue])

@@ -61,7 +61,7 @@ class LoopWatch:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the loop is closed. ``asyncio.run`` first waits for its executor's threads."""
+        """Whether the loop is closed, or was never used."""
         return self._loop is None or self._loop.is_closed()
 
     def start(

@@ -259,9 +259,12 @@ class _Attempt:
             return
         self.run([item])
         if queue.finished == finished and not (queue.result or queue.unmarked or queue.is_revoked):
-            # Without a result, the next claim would take the recorded start for a crash.
-            expired = ClaimLostError("the claim ended before the handler was called")
-            self.fail(item, expired, self.waiting(item.delivery))
+            # The next claim would otherwise take the recorded start for a crash.
+            unmark = functools.partial(self.processor.store.unmark_started, item.delivery)
+            try:
+                self.subscriber.workers.blocking(unmark)
+            except OutboxStoreError as error:
+                self.fail(item, error, self.waiting(item.delivery))
 
     def run(self, batch: Sequence[Item]) -> None:
         # Decoded for each call, because a failed one may have changed its events.
@@ -396,7 +399,8 @@ class _Attempt:
             error="; ".join([_stored_error(error), *notes]),
             traceback=text,
             is_gap=isinstance(error, EventGapError),
-            is_cancelled=isinstance(error.__cause__ or error, _CANCELLATIONS),
+            crashes=0 if self.has_called else item.delivery.crashes,
+            is_cancelled=_is_cancellation(error),
             failed_at=time.monotonic(),
             saga_key=self.saga_key,
             open_marks=[mark for mark in marks if mark.delivery.queue_key == item.queue.key],
@@ -652,7 +656,6 @@ class _Attempt:
 
 
 _DEAD_LETTER = DeliveryResult(status=DeliveryStatus.FAILED, counted=True)
-_CANCELLATIONS = (asyncio.CancelledError, concurrent.futures.CancelledError)
 _CRASHES = (
     "the process crashed or lost its lease while handling this event, "
     f"{MAX_ISOLATED_CRASHES} times in isolation: look for a native crash, a lack of memory, or "
@@ -670,6 +673,12 @@ def _stored_error(error: Exception) -> str:
     if isinstance(error, RetryLater) and not line.startswith(prefix):
         return f"{prefix} {line}"
     return line
+
+
+def _is_cancellation(error: Exception) -> bool:
+    """``as_failure`` wraps asyncio's error, which is also the cause of its ``TimeoutError``."""
+    is_wrapped = type(error) is RuntimeError and isinstance(error.__cause__, asyncio.CancelledError)
+    return is_wrapped or isinstance(error, concurrent.futures.CancelledError)
 
 
 def _commit_notes(call: HandlerCall | None) -> list[str]:

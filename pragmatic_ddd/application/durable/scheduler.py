@@ -25,7 +25,7 @@ from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.application.polling import PollInterval
-from pragmatic_ddd.application.process import call_before_thread_pools_close
+from pragmatic_ddd.application.process import busy_pool_threads, call_before_thread_pools_close
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -127,6 +127,13 @@ class DeliveryScheduler:
     def abandoned_handlers(self) -> int:
         """The number of abandoned handlers that have not returned yet."""
         return self._processor.supervisor.abandoned_count
+
+    @property
+    def has_unfinished_calls(self) -> bool:
+        """Whether a handler may be running, even if it was cancelled or abandoned."""
+        if self.running() or self.late_calls.exist or self.abandoned_handlers:
+            return True
+        return self._processor.supervisor.has_cancelled_task and bool(busy_pool_threads())
 
     @property
     def throttled_subscribers(self) -> int:

@@ -45,6 +45,11 @@ class CallSupervisor:
         return self._is_probing() and time.monotonic() - self._probed_at > _EXECUTOR_SECONDS
 
     @property
+    def has_cancelled_task(self) -> bool:
+        """Whether a call was ever cancelled, which does not stop its ``asyncio.to_thread``."""
+        return self._executor_probe is not None
+
+    @property
     def abandoned_count(self) -> int:
         """The number of abandoned handlers that have not returned yet."""
         return sum(call.is_abandoned for call in self._running.copy())

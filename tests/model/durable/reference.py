@@ -238,13 +238,11 @@ class Reference:
         if delivery.subscriber == SAGA and not is_cancelled:
             self.saga_logs[event.saga_key].append(event.number)
 
-    def fail(
-        self, delivery: Delivery, status: str, *, counted: bool, backoff: int, crashes: int
-    ) -> None:
+    def fail(self, delivery: Delivery, status: str, *, counted: bool, backoff: int) -> None:
         delivery.status = status
         delivery.attempts += counted
         delivery.failures += 1
-        delivery.recorded_starts = crashes
+        delivery.recorded_starts = 0
         delivery.due_at = self.now + backoff
 
     def _finish(self, delivery: Delivery, status: str) -> None:

@@ -182,10 +182,7 @@ class Worker:
                 if not delivery.is_finished:
                     backoff = result.retry_in // HOUR
                     status = result.status.value
-                    crashes = queue.deliveries[queue.finished].crashes
-                    self.reference.fail(
-                        delivery, status, counted=result.counted, backoff=backoff, crashes=crashes
-                    )
+                    self.reference.fail(delivery, status, counted=result.counted, backoff=backoff)
 
     def _deliveries(self, claim: HeldClaim, events: Sequence[int]) -> list[Delivery]:
         """Return the deliveries of these events, except those that have been purged."""

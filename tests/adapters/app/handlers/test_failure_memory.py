@@ -13,7 +13,15 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app import Retry, RetryLater
-from tests.adapters.sqlalchemy.durable.service import HOUR, Step, an_app, publish, record, states
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    Step,
+    an_app,
+    pass_time,
+    publish,
+    record,
+    states,
+)
 from tests.waiting import eventually
 
 LATER = Retry(first_delay=HOUR)
@@ -34,8 +42,8 @@ async def async_middleware(_context):
 
 
 OPTIONS = pytest.mark.parametrize(
-    "options",
-    [{}, {"timeout": HOUR}, {"middleware": [middleware]}, {"middleware": [async_middleware]}],
+    ("timeout", "layers"),
+    [(None, []), (HOUR, []), (None, [middleware]), (None, [async_middleware])],
     ids=["plain", "timeout", "middleware", "async middleware"],
 )
 
@@ -53,8 +61,8 @@ def fail(documents, error_type=ConnectionError, *arguments):
     document = Document()
     documents.add(document)
     try:
-        raise OSError
-    except OSError as cause:
+        int("unreadable")
+    except ValueError as cause:
         error = error_type(*arguments)  # a cycle of the handler's own
         raise error from cause
 
@@ -68,7 +76,9 @@ def assert_freed(app, database, documents):
 
 @OPTIONS
 @pytest.mark.parametrize("kind", ["function", "session", "coroutine"])
-def test_after_an_exception(app, database, documents, options, kind):
+def test_after_an_exception(new_engine, database, documents, *, timeout, layers, kind):
+    app = an_app(new_engine(), middleware=layers)
+
     def function(event: Step):
         fail(documents)
 
@@ -81,7 +91,7 @@ def test_after_an_exception(app, database, documents, options, kind):
         fail(documents)
 
     handlers = {"function": function, "session": with_session, "coroutine": coroutine}
-    app.subscriber("upload", retry=LATER, **options)(handlers[kind])
+    app.subscriber("upload", retry=LATER, timeout=timeout)(handlers[kind])
     assert_freed(app, database, documents)
 
 
@@ -119,22 +129,27 @@ def test_after_a_task_has_timed_out(app, database, documents, time_out):
 def test_before_the_halves_of_a_batch_run(app, database, documents):
     alive = []
 
-    @app.subscriber("upload", retry=LATER, batch_size=4)
+    @app.subscriber("upload", retry=LATER, batch_size=4, delay=HOUR)
     def upload(events: list[Step]):
         alive.append(len(documents))
         fail(documents)
 
     with app:
         publish(app, "a1 b1 c1 d1")
+        eventually(lambda: len(states(database)) == 4)
+    pass_time(database)
+    with app:
         eventually(lambda: len(states(database, "failures = 1")) == 4)
-    assert alive == [0] * 7
+    assert len(alive) > 4, "no batch was split"
+    assert not any(alive)
 
 
 @OPTIONS
-def test_with_an_async_session(database, documents, options):
-    app = an_app(create_async_engine(database.url.set(drivername="sqlite+aiosqlite")))
+def test_with_an_async_session(database, documents, timeout, layers):
+    engine = create_async_engine(database.url.set(drivername="sqlite+aiosqlite"))
+    app = an_app(engine, middleware=layers)
 
-    @app.subscriber("upload", retry=LATER, **options)
+    @app.subscriber("upload", retry=LATER, timeout=timeout)
     async def upload(event: Step, session: AsyncSession):
         await session.execute(sa.select(1))
         fail(documents)

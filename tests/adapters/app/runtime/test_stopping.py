@@ -99,6 +99,7 @@ def test_a_shutdown_is_recorded_before_it_waits(app, database, wake):
         ("use_pool", False, 0),
         ("use_executor", False, 0),
         ("use_executor", True, 0),
+        ("use_own_executor", True, 0),
         ("block_loop", False, 1),
     ],
 )
@@ -112,6 +113,16 @@ def test_the_run_command_ends_despite_its_job(database, handler, is_lifespan_asy
     assert "faulthandler: True" in worker.output
     assert ("cleaned up" in worker.output) == (exit_code == 0)
     assert rows(database, "SELECT 1 FROM durable_queue WHERE claim_token LIKE 'shutdown-%'")
+
+
+@pytest.mark.extended
+def test_the_run_command_waits_for_a_clean_up_that_blocks_the_loop(database):
+    program = "tests.adapters.app.runtime.programs.stopping:clean_up_slowly"
+    with started(program, str(database.url)) as worker:
+        worker.wait_for_line("application started")
+        worker.process.terminate()
+        worker.wait_for_line("cleaned up")
+        assert worker.end() == 0
 
 
 @pytest.mark.extended

@@ -4,14 +4,17 @@ import datetime as dt
 import threading
 
 import pytest
+import sqlalchemy as sa
 
-from pragmatic_ddd_app import Retry
+from pragmatic_ddd_app import RateLimit, Retry
 from pragmatic_ddd_sqlalchemy.deliveries import claim_tokens
+from pragmatic_ddd_sqlalchemy.tables import MAX_TOKEN_LENGTH
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
     Echo,
     Step,
+    an_app,
     change,
     on_every_database,
     pass_time,
@@ -80,14 +83,42 @@ def test_the_last_call_of_a_suspect_has_the_process_to_itself(app, database):
     assert not has_run_beside
 
 
-def test_a_suspect_that_raises_keeps_its_count(app, database):
+def test_a_suspect_that_hangs_does_not_keep_the_process(app, database, wake, monkeypatch):
+    monkeypatch.setattr("pragmatic_ddd.application.durable.isolation._EXCLUSIVE_SECONDS", 0.2)
+    echoes = []
+    app.subscriber("echo", event_type=Echo)(echoes.append)
+    app.subscriber("ship", event_type=Step, delay=HOUR)(lambda _: wake.wait(30))
+    store_after_crashes(app, database, a=4)
+    with app:
+        eventually(lambda: states(database, "is_started = 4"))
+        publish(app, "b1", Echo)
+        eventually(lambda: echoes)
+        wake.set()
+
+
+def test_waiting_for_a_rate_limit_after_a_takeover_is_not_a_failure(new_engine, database, caplog):
+    metadata = sa.MetaData()
+    app = an_app(new_engine(), metadata=metadata)
+    app.subscriber("ship", event_type=Step, delay=HOUR, rate_limit=RateLimit(1, per=HOUR))(print)
+    metadata.create_all(database)
+    store_after_crashes(app, database, a=1, b=1)
+    with app:
+        eventually(lambda: "rate limit" in app.health().components["subscribers"].detail)
+    assert sorted(states(database, "is_started = 0 OR seq IS NULL")) == [
+        ("DONE", 0),
+        ("PENDING", 0),
+    ]
+    assert "failed" not in caplog.text
+
+
+def test_a_suspect_that_raises_is_no_longer_one(app, database):
     app.subscriber("ship", event_type=Step, delay=HOUR, retry=Retry(first_delay=HOUR))(
         lambda _: 1 / 0
     )
     store_after_crashes(app, database, a=3)
     with app:
         idle(app)
-    assert states(database, "is_started = 2") == [("RETRYING", 1)]
+    assert states(database, "is_started = 0") == [("RETRYING", 1)]
 
 
 @on_every_database
@@ -134,7 +165,7 @@ def test_the_token_of_a_shutdown_fits_and_names_its_process(monkeypatch):
     monkeypatch.setattr("socket.gethostname", lambda: "a-very-long-name-" * 5 + "x7k2p")
     token = claim_tokens.stopping_token(claim_tokens.new_claim_token(dt.datetime.now(dt.UTC)))
     revoked = claim_tokens.revoked_token(token, 999)
-    assert len(revoked) <= TABLES.queues.c.claim_token.type.length
+    assert len(revoked) <= MAX_TOKEN_LENGTH
     assert claim_tokens.is_shutting_down(revoked)
     assert "x7k2p:" in claim_tokens.holder_of(revoked).process
 

@@ -19,7 +19,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     MILLISECOND,
     PATIENCE,
-    TABLES,
     Note,
     Step,
     an_app,

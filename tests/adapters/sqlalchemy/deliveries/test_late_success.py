@@ -54,7 +54,7 @@ def claims(store, database):
     ids=["no key", "unordered", "key", "session"],
 )
 def test_a_late_success_counts_only_without_an_order_and_a_session(
-    new_engine, database, key, options, takes_session, expected_calls
+    new_engine, database, *, key, options, takes_session, expected_calls
 ):
     app = an_app(new_engine(), events=[Solve])
     calls = []

@@ -27,6 +27,10 @@ async def use_executor(_event):
     await asyncio.to_thread(_announce_and_hang)
 
 
+async def use_own_executor(_event):
+    await asyncio.get_running_loop().run_in_executor(ThreadPoolExecutor(1), _announce_and_hang)
+
+
 async def block_loop(_event):
     """Block in native code that ignores signals, by locking a mutex twice."""
     mutex = ctypes.create_string_buffer(128)
@@ -58,6 +62,22 @@ def run_command(url, handler_name, is_lifespan_async):
             yield app
 
     globals()["factory"] = async_lifespan if is_lifespan_async else lifespan
+    sys.exit(main(["run", "--app", f"{__name__}:factory"]))
+
+
+def clean_up_slowly(url):
+    app = an_app(sa.create_engine(url))
+
+    async def flush():
+        ctypes.CDLL(None).sleep(5)
+
+    @contextlib.asynccontextmanager
+    async def lifespan():
+        yield app
+        await asyncio.gather(flush())
+        print("cleaned up")
+
+    globals()["factory"] = lifespan
     sys.exit(main(["run", "--app", f"{__name__}:factory"]))
 
 
