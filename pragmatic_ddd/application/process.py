@@ -152,9 +152,11 @@ def _awaited_threads() -> dict[threading.Thread, FrameType]:
     """Return the current frame of each thread for which Python waits at exit."""
     frames = sys._current_frames()  # noqa: SLF001  # documented
     return {
-        thread: frames[thread.ident]
+        thread: frame
         for thread in threading.enumerate()
-        if not thread.daemon and thread is not threading.main_thread() and thread.ident in frames
+        if thread is not threading.main_thread() and (frame := frames.get(thread.ident or 0))
+        # A pool that a daemon thread has created has daemon threads, but it joins them too.
+        if not thread.daemon or _is_in_pool(frame)
     }
 
 

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import logging
+import math
 import sys
 import threading
 import time
@@ -92,16 +93,17 @@ class LoopWatch:
         cause = "" if call is None else f" by subscriber {call.subscriber!r}"
         return f"the event loop has been blocked{cause} for {seconds:.0f} s"
 
-    def is_blocked_beyond_timeout(self) -> bool:
-        """Return whether the blocking call has timed out, and can therefore not be ended."""
+    def overdue_calls(self) -> list[HandlerCall]:
+        """Return the calls that may be blocking the loop beyond their timeout, and cannot end."""
         probe = self._probe
         if probe is None or not self.is_blocked:
-            return False
-        if probe.blocking_call is not None:
-            return probe.blocking_call.remaining_seconds() <= 0
-        # A task that a handler has created does not show its call, so allow for any of them.
-        timeouts = [call.timeout for call in self._calls() if call.timeout is not None]
-        return bool(timeouts) and time.monotonic() - probe.sent_at > max(timeouts).total_seconds()
+            return []
+        if (blocking_call := probe.blocking_call) is not None:
+            return [blocking_call] if blocking_call.remaining_seconds() <= 0 else []
+        # A task that a handler has created does not show its call, so it may be any of them.
+        calls = self._calls()
+        timeouts = [call.timeout.total_seconds() for call in calls if call.timeout is not None]
+        return calls if time.monotonic() - probe.sent_at > max(timeouts, default=math.inf) else []
 
     def _calls(self) -> list[HandlerCall]:
         return [call for call in self._supervisor.calls() if call.uses_loop]

@@ -111,7 +111,7 @@ class DeliveryMonitor:
             fix = "restart the process, and give the handlers' network calls a timeout"
             return ComponentHealth.not_live(f"{shortage}: {fix}")
         blockage = self.scheduler.loop_watch.blockage()
-        if blockage and self.scheduler.loop_watch.is_blocked_beyond_timeout():
+        if blockage and self.scheduler.loop_watch.overdue_calls():
             return ComponentHealth.not_live(
                 f"{blockage}, beyond the handler's timeout: restart the process, and see the log "
                 "for the blocking call"

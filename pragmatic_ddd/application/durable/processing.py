@@ -658,8 +658,8 @@ class _Attempt:
 _DEAD_LETTER = DeliveryResult(status=DeliveryStatus.FAILED, counted=True)
 _CRASHES = (
     "the process crashed or lost its lease while handling this event, "
-    f"{MAX_ISOLATED_CRASHES} times in isolation: look for a native crash, a lack of memory, or "
-    "code that holds the GIL for longer than durable.lease"
+    f"{MAX_ISOLATED_CRASHES} times in isolation: look for a native crash, a lack of memory, a "
+    "blocked event loop, or code that holds the GIL for longer than durable.lease"
 )
 
 

@@ -343,8 +343,7 @@ class DeliveryScheduler:
                 self._exit_at = math.inf
                 self._resume_at = math.inf
             if min(self._stop_at, self._exit_at) != math.inf:
-                # At once, because the process may be killed before its shutdown has ended.
-                self._leases.record_shutdown(self._held())
+                self._record_shutdown()
             if self._stop_at == math.inf:
                 self._claim()
         except BaseException as error:  # noqa: BLE001  # logged; the thread must survive
@@ -372,6 +371,13 @@ class DeliveryScheduler:
     def _renew(self) -> None:
         self._leases.renew(self._held())
         self._processor.supervisor.end_revoked()
+
+    def _record_shutdown(self) -> None:
+        """Record it at once, because the process may be killed before its shutdown has ended."""
+        # A call that has failed the liveness check is the cause of the restart. It must count as a
+        # crash, or it would take down one process after another.
+        overdue = self._processor.supervisor.queues_of(self.loop_watch.overdue_calls())
+        self._leases.record_shutdown([queue for queue in self._held() if queue not in overdue])
 
     def _release(self) -> None:
         self._is_releasing = self._has_claims()

@@ -58,6 +58,11 @@ class CallSupervisor:
         """Return the running calls, including the abandoned ones."""
         return list(self._running.copy())
 
+    def queues_of(self, calls: Collection[HandlerCall]) -> set[ClaimedQueue]:
+        """Return the queues of those calls that are still running."""
+        running = self._running.copy()
+        return {queue for call in calls if call in running for queue in running[call].queues}
+
     def run_in_worker(
         self,
         call: HandlerCall,

@@ -10,7 +10,15 @@ import pytest
 
 from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd_app import Retry
-from tests.adapters.sqlalchemy.durable.service import HOUR, Echo, Step, publish, rows, states
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    Echo,
+    Step,
+    an_app,
+    publish,
+    rows,
+    states,
+)
 from tests.waiting import eventually
 
 ONCE = Retry(attempts=1)
@@ -88,6 +96,36 @@ def test_liveness_fails_beyond_the_timeout(app, wake, is_in_child_task):
         eventually(lambda: not app.health().is_live)
         wake.set()
         eventually(lambda: app.health().is_live)
+
+
+def test_a_restart_counts_as_a_crash_only_of_the_overdue_call(new_engine, database, wake, time_out):
+    app = an_app(new_engine(), {"durable.shutdown-timeout": "0s"})
+    is_notifying = threading.Event()
+
+    @app.subscriber("notify")
+    async def notify(event: Echo):
+        is_notifying.set()
+        await asyncio.to_thread(wake.wait, 30)
+
+    @app.subscriber("render", timeout=HOUR)
+    async def render(event: Step):
+        time_out()
+        wake.wait(30)
+
+    app.start()
+    publish(app, "b1", Echo)
+    assert is_notifying.wait(30)
+    publish(app, "a1")
+    eventually(lambda: not app.health().is_live)
+    stopping = threading.Thread(target=app.shutdown)
+    stopping.start()
+    query = "SELECT subscriber FROM durable_queue WHERE claim_token LIKE 'shutdown-%'"
+    eventually(lambda: rows(database, query))
+    excused = rows(database, query)
+    wake.set()
+    stopping.join(30)
+    eventually(lambda: not app._lifecycle.runtime.durable.scheduler.late_calls.exist)
+    assert excused == [("notify",)]
 
 
 def test_a_stall_of_the_process_does_not_use_up_a_timeout(app, database):
