@@ -125,6 +125,7 @@ def test_each_selected_file_belongs_to_exactly_one_suite(parts, folder):
         (None, "extended", ["test_programs", "test_costly"]),
     ],
 )
+@pytest.mark.extended
 def test_the_markers_decide_the_phase_and_group_of_a_test(tmp_path, phase, group, expected):
     (tmp_path / "test_a.py").write_text(_MARKED_TESTS)
     (suite,) = select_suites(["unit"], phase=phase, group=group)

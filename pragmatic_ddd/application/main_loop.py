@@ -1,12 +1,10 @@
 """Runs the event loop of a worker, which a handler must not be able to end."""
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from pragmatic_ddd.application.events.handler_errors import is_from_signal
-from pragmatic_ddd.application.threads import start_thread
 
 T = TypeVar("T")
 
@@ -17,7 +15,7 @@ def run_main(coroutine: Coroutine[Any, Any, T], may_hang: Callable[[], bool] = l
     """Like ``asyncio.run``, but ``sys.exit()`` in another task fails only that task.
 
     Closing the loop waits for its cancelled tasks and its executor's threads. If ``may_hang``
-    returns true by then, that continues in the background after a short time.
+    returns true by then, it waits only briefly for the tasks, and not for the threads.
     """
     runner = asyncio.Runner()
     try:
@@ -32,11 +30,18 @@ def run_main(coroutine: Coroutine[Any, Any, T], may_hang: Callable[[], bool] = l
         return task.result()
     finally:
         if may_hang():
-            start_thread("close-loop", lambda: _close_in_thread(runner)).join(_CLOSE_SECONDS)
+            _close_without_waiting(runner.get_loop())
         else:
             runner.close()
 
 
-def _close_in_thread(runner: asyncio.Runner) -> None:
-    with contextlib.suppress(ValueError):  # only the main thread can remove signal handlers
-        runner.close()
+def _close_without_waiting(loop: asyncio.AbstractEventLoop) -> None:
+    tasks = asyncio.all_tasks(loop)
+    for task in tasks:
+        task.cancel()
+    try:
+        if tasks:
+            loop.run_until_complete(asyncio.wait(tasks, timeout=_CLOSE_SECONDS))
+    finally:
+        asyncio.set_event_loop(None)
+        loop.close()

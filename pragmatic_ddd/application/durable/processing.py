@@ -206,7 +206,7 @@ class DeliveryProcessor:
                 return
         busy = RuntimeError(
             "this event was running when its process crashed. Such events run one at a time, and "
-            "another is running: look for a slow handler in the log"
+            "it waits for another"
         )
         attempt.fail(item, busy, attempt.waiting(item.delivery))
 
@@ -657,9 +657,9 @@ class _Attempt:
 
 _DEAD_LETTER = DeliveryResult(status=DeliveryStatus.FAILED, counted=True)
 _CRASHES = (
-    "the process crashed or lost its lease while handling this event, "
-    f"{MAX_ISOLATED_CRASHES} times in isolation: look for a native crash, a lack of memory, a "
-    "blocked event loop, or code that holds the GIL for longer than durable.lease"
+    f"the process crashed or lost its lease {MAX_ISOLATED_CRASHES + 2} times while handling this "
+    f"event, {MAX_ISOLATED_CRASHES} of them in isolation: look for a native crash, a lack of "
+    "memory, a blocked event loop, or code that holds the GIL for longer than durable.lease"
 )
 
 

@@ -268,6 +268,7 @@ class DeliveryScheduler:
         finally:
             self._exit_at = time.monotonic()
             self._resume_at = self._exit_at + _EXIT_SECONDS
+            self._processor.stopped.set()  # closed pools must not use a remaining call's attempt
 
     def _may_start_calls(self, buffer: ClaimBuffer) -> bool:
         is_blocked = buffer.subscriber.uses_loop and self.loop_watch.is_blocked
@@ -339,9 +340,11 @@ class DeliveryScheduler:
         try:
             self._renew()
             self._release()
-            if self._resume_at < time.monotonic() and not self.running():
+            is_continuing = self._stop_at == math.inf and self._resume_at < time.monotonic()
+            if is_continuing and not self.running():
                 self._exit_at = math.inf
                 self._resume_at = math.inf
+                self._processor.stopped.clear()
             if min(self._stop_at, self._exit_at) != math.inf:
                 self._record_shutdown()
             if self._stop_at == math.inf:

@@ -97,6 +97,7 @@ def test_a_shutdown_is_recorded_before_it_waits(app, database, wake):
     ("handler", "is_lifespan_async", "exit_code"),
     [
         ("use_pool", False, 0),
+        ("use_process_pool", False, 0),
         ("use_executor", False, 0),
         ("use_executor", True, 0),
         ("use_own_executor", True, 0),
@@ -110,6 +111,8 @@ def test_the_run_command_ends_despite_its_job(database, handler, is_lifespan_asy
         worker.process.terminate()
         assert worker.end(within=60) == exit_code
         worker.wait_for_line("exiting without")
+        with pytest.raises(AssertionError, match="it has ended"):  # no child keeps its output open
+            worker.wait_for_line("greenlet")
     assert "faulthandler: True" in worker.output
     assert ("cleaned up" in worker.output) == (exit_code == 0)
     assert rows(database, "SELECT 1 FROM durable_queue WHERE claim_token LIKE 'shutdown-%'")
@@ -130,6 +133,13 @@ def test_a_job_can_use_a_thread_pool_while_the_process_exits(database):
     program = "tests.adapters.app.runtime.programs.stopping:exit_during_job"
     done = run_program(program, str(database.url))
     assert (done.stdout, done.stderr, states(database)) == ("uploaded\n", "", [("DONE", 0)])
+
+
+@pytest.mark.extended
+def test_a_pool_that_closes_at_exit_uses_no_attempt(database):
+    program = "tests.adapters.app.runtime.programs.stopping:exit_before_job_uses_pool"
+    run_program(program, str(database.url))
+    assert states(database) == [("RETRYING", 0)]
 
 
 @pytest.mark.extended

@@ -1,13 +1,14 @@
 """Workers whose job is still running when they stop."""
 
 import asyncio
+import atexit
 import contextlib
 import ctypes
 import faulthandler
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
 import sqlalchemy as sa
 
@@ -20,6 +21,11 @@ _FOREVER_SECONDS = 600
 
 def use_pool(_event):
     with ThreadPoolExecutor(1) as pool:
+        pool.submit(_announce_and_hang).result()
+
+
+def use_process_pool(_event):
+    with ProcessPoolExecutor(1) as pool:
         pool.submit(_announce_and_hang).result()
 
 
@@ -93,6 +99,25 @@ def exit_during_job(url):
             pool.submit(print, "uploaded").result()
 
     app.start()
+    publish(app, "a1")
+    has_started.wait(30)
+
+
+def exit_before_job_uses_pool(url):
+    engine = sa.create_engine(url)
+    app = an_app(engine, {"durable.shutdown-timeout": "0s"})
+    has_started = threading.Event()
+
+    @app.subscriber("upload")
+    def upload(event: Step):
+        has_started.set()
+        while True:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(time.sleep, 0.1)
+
+    app.start()
+    # It runs before the application's own handler, as Python's wait for a pool does.
+    atexit.register(eventually, lambda: states(engine, "failures > 0"))
     publish(app, "a1")
     has_started.wait(30)
 
