@@ -15,6 +15,7 @@ from tests.acceptance.faults.broker.process import BrokerProcess
 from tests.acceptance.faults.consumer_groups.part import run as run_consumer_groups
 from tests.acceptance.faults.durable.part import fault_cases, run_cases
 from tests.acceptance.faults.kill.part import run_kills, run_pauses
+from tests.acceptance.faults.neighbours.part import neighbour_cases, run_neighbours
 from tests.acceptance.faults.outage.part import run as run_outage
 from tests.acceptance.faults.rebuild.part import rebuild_cases, run_rebuilds
 from tests.acceptance.faults.replicas.part import failover_cases, run_failovers
@@ -63,6 +64,7 @@ _PARTS: dict[str, Part] = {
         quick=quick, folder=folder, broker_port=port
     ),
     "durable": lambda quick, folder, _: run_cases(fault_cases(quick=quick), folder),
+    "neighbours": lambda quick, folder, _: run_neighbours(neighbour_cases(quick=quick), folder),
     "rebuild": lambda quick, folder, _: run_rebuilds(rebuild_cases(quick=quick), folder),
     "replicas": lambda quick, folder, _: run_failovers(failover_cases(quick=quick), folder),
 }

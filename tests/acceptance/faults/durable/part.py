@@ -137,6 +137,12 @@ def run_in_processes(
     return {**totals, "problems": problems}
 
 
+def figures_by_run(cases: Sequence[Case], folder: Path) -> dict[str, Any]:
+    """Return the figures of each run that has finished."""
+    files = {str(case): folder / str(case) / "figures.json" for case in cases}
+    return {name: json.loads(file.read_text()) for name, file in files.items() if file.exists()}
+
+
 def _write_figures(run: RunCase, case: Case, folder: Path) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated by SIGTERM"))
     started = time.monotonic()

@@ -1,12 +1,11 @@
 """Chooses the runs, and collects their figures."""
 
-import json
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from tests.acceptance.faults.durable.part import LOCAL, Case, run_in_processes
+from tests.acceptance.faults.durable.part import LOCAL, Case, figures_by_run, run_in_processes
 from tests.acceptance.faults.replicas.scenarios import SCENARIOS
 from tests.acceptance.faults.replicas.verdict import VIOLATIONS
 
@@ -35,9 +34,7 @@ def run_failovers(cases: Sequence[Case], folder: Path, *, concurrency: int = 1) 
     totals = run_in_processes(
         _run, cases, folder, concurrency=concurrency, counts=["events"], violations=VIOLATIONS
     )
-    files = {str(case): folder / str(case) / "figures.json" for case in cases}
-    by_run = {name: json.loads(file.read_text()) for name, file in files.items() if file.exists()}
-    return {**totals, "by_run": by_run}
+    return {**totals, "by_run": figures_by_run(cases, folder)}
 
 
 def _run(case: Case, folder: Path) -> dict[str, Any]:
