@@ -84,7 +84,7 @@ class HandlerCall:
         self._deadline = self._running_since + self._seconds
         self._paused_at: float | None = None
         self._pauses = 0
-        self._ticked_at: float | None = None
+        self._ticked_at = self._running_since
         self._may_repeat = may_repeat
         self._needs_new_turn = False
         self._cancellations: list[Callback] = []
@@ -217,7 +217,7 @@ class HandlerCall:
     def _skip_stall(self) -> None:
         """Deduct a stall before any thread can take it for a timeout."""
         now = time.monotonic()
-        if self._ticked_at is None or now - self._ticked_at < _STALL_SECONDS:
+        if now - self._ticked_at < _STALL_SECONDS:
             return
         if self._paused_at is None:
             self._deadline += now - self._ticked_at - _TICK_SECONDS

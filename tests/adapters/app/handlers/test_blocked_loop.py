@@ -136,7 +136,6 @@ def test_a_stall_of_the_process_does_not_use_up_a_timeout(app, database):
     @app.subscriber("notify", timeout=HOUR)
     def notify(event: Echo):
         call = current_call.get()
-        eventually(lambda: call._ticked_at)
         before = call.remaining_seconds() + time.monotonic()
         is_notifying.set()
         has_solved.wait(30)
@@ -163,3 +162,9 @@ def test_overlapping_pauses_count_once():
     assert call.remaining_seconds() == stopped <= HOUR.total_seconds()
     call.start_clock()
     eventually(lambda: call.remaining_seconds() < stopped)
+
+
+def test_a_stall_before_the_first_tick_is_deducted():
+    call = HandlerCall(dt.timedelta(seconds=1), may_repeat=True)
+    time.sleep(1.1)  # nothing ticks, as if another thread held the GIL
+    assert call.remaining_seconds() > 0

@@ -112,7 +112,7 @@ def test_the_run_command_ends_despite_its_job(database, handler, is_lifespan_asy
         assert worker.end(within=60) == exit_code
         worker.wait_for_line("exiting without")
         with pytest.raises(AssertionError, match="it has ended"):  # no child keeps its output open
-            worker.wait_for_line("greenlet")
+            worker.wait_for_line("greenlet.error")
     assert "faulthandler: True" in worker.output
     assert ("cleaned up" in worker.output) == (exit_code == 0)
     assert rows(database, "SELECT 1 FROM durable_queue WHERE claim_token LIKE 'shutdown-%'")
