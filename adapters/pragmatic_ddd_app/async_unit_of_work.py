@@ -14,7 +14,7 @@ from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import DryRunResult, IRepository
 from pragmatic_ddd_app.async_bridges import IAsyncRepository, as_sync_repository, with_children
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
-from pragmatic_ddd_sqlalchemy.connections.event_loops import uninterrupted
+from pragmatic_ddd_sqlalchemy.event_loops import uninterrupted
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)

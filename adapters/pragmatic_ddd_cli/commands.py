@@ -71,8 +71,6 @@ from pragmatic_ddd_cli.terminal import (
     print_remark,
     set_up_logging,
 )
-from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import DDL, is_permission_error
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
@@ -81,6 +79,8 @@ from pragmatic_ddd_sqlalchemy.operations import (
     MessagePage,
 )
 from pragmatic_ddd_sqlalchemy.operations.doctor.timer_checks import OVERDUE_AFTER
+from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
 
 T = TypeVar("T")

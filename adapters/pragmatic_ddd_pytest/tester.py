@@ -51,7 +51,7 @@ from pragmatic_ddd_pytest.rows import RecordedRows
 from pragmatic_ddd_pytest.sequences import RedirectedSequences
 from pragmatic_ddd_pytest.waiting import DeliveringEventWaiter
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
-from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on, can_await, running_loop
+from pragmatic_ddd_sqlalchemy.event_loops import call_on, can_await, running_loop
 from pragmatic_ddd_sqlalchemy.operations.event_progress import AwaitedEvent
 
 if TYPE_CHECKING:

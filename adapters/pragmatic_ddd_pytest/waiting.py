@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
+from pragmatic_ddd_sqlalchemy.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.operations.event_progress import AwaitedEvent
 
 _LOCK_POLL_SECONDS = 0.001

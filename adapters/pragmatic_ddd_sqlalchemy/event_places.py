@@ -20,9 +20,9 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH, PREVIOUS_PLACE
-from pragmatic_ddd_sqlalchemy.dialects.event_places_sql import EventPlacesSql
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.rows import batches, checked_key, checked_number
+from pragmatic_ddd_sqlalchemy.statements.event_places_sql import EventPlacesSql
 from pragmatic_ddd_sqlalchemy.tables import event_places_table
 
 _FIRST_VERSION = 1

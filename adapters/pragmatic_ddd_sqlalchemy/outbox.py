@@ -50,7 +50,6 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     refuse_unsafe,
 )
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle, attach_to
 from pragmatic_ddd_sqlalchemy.session.commit_checks import (
@@ -59,6 +58,7 @@ from pragmatic_ddd_sqlalchemy.session.commit_checks import (
 )
 from pragmatic_ddd_sqlalchemy.session.tracking import Attachment, OutboxSession
 from pragmatic_ddd_sqlalchemy.session.writer import IEagerPath, IJobSubscribers, OutboxWriter
+from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 

@@ -8,8 +8,8 @@ import logging
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.sql import schema_of
 
 _logger = logging.getLogger(__name__)
 

@@ -27,13 +27,13 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
 from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, as_sync_engine, refuse_unsafe
-from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await, running_loop, sleep
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
 from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
 from pragmatic_ddd_sqlalchemy.connections.redirects import effective_engine, redirect_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
 from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
+from pragmatic_ddd_sqlalchemy.event_loops import can_await, running_loop, sleep
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH, id_segment_table
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 

@@ -14,6 +14,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from pragmatic_ddd.application.deferral import DeferredError, is_deferrable
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect, server_problem
 from pragmatic_ddd_sqlalchemy.connections import mysql_sessions
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     READ_ONLY,
@@ -23,7 +24,6 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     is_autocommit,
     reads_only,
 )
-from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
 from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, limits_of
@@ -39,8 +39,6 @@ from pragmatic_ddd_sqlalchemy.connections.sqlite_maintenance import (
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
-from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect
-from pragmatic_ddd_sqlalchemy.dialects.dialect import server_problem
 from pragmatic_ddd_sqlalchemy.errors import (
     is_commit_outcome_unknown,
     is_conflict,
@@ -50,6 +48,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translated,
     unknown_outcome,
 )
+from pragmatic_ddd_sqlalchemy.event_loops import sleep
 
 T = TypeVar("T")
 _Begin = Callable[[sa.Connection], AbstractContextManager[object]]

@@ -24,7 +24,7 @@ from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd_app import Application, DomainEvent, MessageContext, Retry
 from pragmatic_ddd_sqlalchemy import durable_tables
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.subscribers import own_schema

@@ -34,12 +34,12 @@ from pragmatic_ddd_sqlalchemy.deliveries import (
     fairness,
     superseding,
 )
-from pragmatic_ddd_sqlalchemy.dialects.watermark_sql import WatermarkSql
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT
 from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving.names import SubscriberKey
 from pragmatic_ddd_sqlalchemy.operations.moving.records import MoveRecords
 from pragmatic_ddd_sqlalchemy.sagas.handler import EARLY_HEADER
+from pragmatic_ddd_sqlalchemy.statements.watermark_sql import WatermarkSql
 from pragmatic_ddd_sqlalchemy.timers import firing, scheduled_jobs, timeout_holds
 
 METADATA = sa.MetaData()

@@ -24,9 +24,9 @@ from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE, TimerKind
 from pragmatic_ddd_app.declarations.cron import expand, split_fixed_second, step_warnings
 from pragmatic_ddd_app.declarations.subscription import Subscription
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import time_text
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import time_text
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 _logger = logging.getLogger(__name__)

@@ -16,7 +16,8 @@ from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.declarations.recurring import RecurringEvent
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, key_of, stored_options
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import stored_options
+from pragmatic_ddd_sqlalchemy.durable.group import Group, key_of
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.errors import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.doctor import stored_work

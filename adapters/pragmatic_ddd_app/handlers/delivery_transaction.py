@@ -18,9 +18,9 @@ from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, OpenMark
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
-from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.errors import is_aborted_by_peer
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions
+from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 
 Events: TypeAlias = Sequence[DomainEvent]

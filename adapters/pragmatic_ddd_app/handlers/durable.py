@@ -31,8 +31,8 @@ from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, Delivery
 from pragmatic_ddd_app.handlers.stages import Span, no_span
 from pragmatic_ddd_app.handlers.table_ownership import TableOwnership
 from pragmatic_ddd_app.wiring.arguments import OWN_HEADERS
-from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import CONNECTION_SLOT, HandlerTransactions
+from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 
 _PER_MESSAGE_HEADERS = OWN_HEADERS | {
     message_headers.CORRELATION_ID,

@@ -19,8 +19,8 @@ from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd_app.running_call import current_caller
 from pragmatic_ddd_app.session_scope import ScopedSession, current_session
-from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.connections.listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import WRITES
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER

@@ -11,8 +11,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd_app.wiring.outbox import Wiring
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.sql import schema_of
 
 
 def group_problems(

@@ -20,7 +20,8 @@ from pragmatic_ddd_app.declarations.recurring import runs_job
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.wiring.messaging import Messaging
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows, key_of
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
+from pragmatic_ddd_sqlalchemy.durable.group import key_of
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 

@@ -46,7 +46,7 @@ from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_app.wiring.retention import InboxConfig
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table, watermark_table
-from pragmatic_ddd_sqlalchemy.connections.event_loops import LoopThread
+from pragmatic_ddd_sqlalchemy.event_loops import LoopThread
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.sagas.fields import rounded_fields, unmapped_fields
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 _MAX_SECONDS = 60.0

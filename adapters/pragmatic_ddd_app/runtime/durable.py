@@ -27,8 +27,8 @@ from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_local.durable_event_manager import DurableEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
-from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelState, read_statuses

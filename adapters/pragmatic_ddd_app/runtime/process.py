@@ -28,7 +28,7 @@ from pragmatic_ddd_app.wiring.cdc import confirmation_for, database_problem
 from pragmatic_ddd_app.wiring.notifier import Senders
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_app.wiring.retention import InboxPurge
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import warn_of_unmapped_fields
 
 _logger = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
 from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import ClaimLostError, PragmaticError
-from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.loader import Loader
 from pragmatic_ddd_sqlalchemy.read_models.review import long_transactions

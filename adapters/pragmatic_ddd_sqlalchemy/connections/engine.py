@@ -31,7 +31,6 @@ from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactSqliteCompiler
-from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await, running_loop
 from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import (
     commits_each_statement,
@@ -39,6 +38,7 @@ from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import (
     mark_prepared,
     mark_unprepared,
 )
+from pragmatic_ddd_sqlalchemy.event_loops import can_await, running_loop
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine

@@ -22,9 +22,9 @@ from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.util import await_only
 
-from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.connections.mysql_sessions import DRIVERS, is_expiring
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, with_new_pool
+from pragmatic_ddd_sqlalchemy.event_loops import sleep
 
 # Polls with similar intervals coincide, which would keep a connection open for each of them. In a
 # quiet pool, with fewer than this many calls in this time, they take turns on the first one.

@@ -34,10 +34,10 @@ from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     is_wrong_loop,
 )
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
-from pragmatic_ddd_sqlalchemy.connections.event_loops import LoopThread, call_on, close_connections
 from pragmatic_ddd_sqlalchemy.connections.shrinking_pool import ShrinkingPool
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 from pragmatic_ddd_sqlalchemy.errors import with_notes
+from pragmatic_ddd_sqlalchemy.event_loops import LoopThread, call_on, close_connections
 
 T = TypeVar("T")
 

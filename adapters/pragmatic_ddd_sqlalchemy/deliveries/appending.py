@@ -22,7 +22,6 @@ from pragmatic_ddd_sqlalchemy.connections.replication import (
     replication_barrier,
     shows_unreplicated_commits,
 )
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.deliveries.deduplication import Deduplicator, KnownEvents
 from pragmatic_ddd_sqlalchemy.deliveries.late_copies import LateCopies
 from pragmatic_ddd_sqlalchemy.deliveries.late_events import (
@@ -30,9 +29,9 @@ from pragmatic_ddd_sqlalchemy.deliveries.late_events import (
     reserved_queues_query,
     warn_of_late_events,
 )
-from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery, NewQueue, NewRows
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names, time_text
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
+from pragmatic_ddd_sqlalchemy.durable.group import Group
+from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryMessage,
     DeliveryReference,
@@ -41,6 +40,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.rows import row_of
+from pragmatic_ddd_sqlalchemy.sql import column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 
 _logger = logging.getLogger(__name__)
 

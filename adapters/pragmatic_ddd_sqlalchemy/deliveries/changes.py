@@ -14,11 +14,11 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.deliveries.claim_revocation import ClaimRevocation
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import is_shutting_down, lease_extension
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING, UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import IWriteTransactions
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import is_shutting_down, lease_extension
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     EARLY_EVENT,
@@ -29,8 +29,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     claimed_positions,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX
-from pragmatic_ddd_sqlalchemy.durable.transactions import IWriteTransactions
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 _LOCK_TIMEOUT_SECONDS = 10.0

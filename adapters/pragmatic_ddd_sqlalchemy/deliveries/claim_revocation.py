@@ -6,11 +6,11 @@ from collections.abc import Collection
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import holder_of, original_token
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import holder_of, original_token
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, QueueRow, claimed_positions
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 # A process starts calls only in the first second of a claim; see ``ClaimBuffer``.
 _LAST_START_SECONDS = 1.5

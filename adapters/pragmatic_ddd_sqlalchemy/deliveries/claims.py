@@ -26,10 +26,6 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryStatus,
 )
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
-    is_shutting_down,
-    new_claim_token,
-)
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
     LINE_END,
     LINE_START,
@@ -38,16 +34,13 @@ from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
     place_before_line,
 )
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
-    BatchSql,
-    as_rows,
-    column_names,
-    time_parameter,
-    time_text,
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import (
+    is_shutting_down,
+    new_claim_token,
 )
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     ClaimRow,
     DeliveryReference,
@@ -59,6 +52,9 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import DUE_INDEX, QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_parameter, time_text
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 _logger = logging.getLogger(__name__)
 
@@ -83,11 +79,6 @@ _ANY_WORK = f"""SELECT 1 {_OF_SUBSCRIBER}
 AND due_at IS NOT NULL AND (claimed > 0 OR due_at <= :until) LIMIT 1"""
 _EARLIEST_DUE = """(SELECT due_at FROM {indexed} WHERE consumer_group = :group
 AND subscriber = :{name} AND due_at IS NOT NULL ORDER BY due_at LIMIT 1) AS {name}"""
-_PAYLOAD_BYTES = {
-    "postgresql": "octet_length(t.payload)",
-    "mysql": "octet_length(t.payload)",
-    "sqlite": "length(CAST(t.payload AS BLOB))",
-}
 
 
 class _DeliverySize(QueuePosition):
@@ -133,7 +124,7 @@ class Claimer:
             _DeliverySize,
             by="queue_key seq",
             index=QUEUE_INDEX,
-            computed={"payload_bytes": _PAYLOAD_BYTES},
+            computed={"payload_bytes": lambda backend: backend.syntax.byte_length("t.payload")},
         )
         self._find = deliveries.select(DeliveryReference, by="queue_key seq", index=QUEUE_INDEX)
         self._lock = deliveries.select(_ExpiredDelivery, by="id", skip_locked=True)

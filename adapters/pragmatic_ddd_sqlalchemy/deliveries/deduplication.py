@@ -19,8 +19,8 @@ from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 _logger = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from collections.abc import Iterator, Sequence
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import QueueRow
+from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 
 # Behind a pooler, a statement that was waiting for a lock can commit after its own retry.
 _WATCH_SECONDS = 5.0

@@ -12,12 +12,13 @@ from collections.abc import Sequence
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.dialects import mysql_delivery_sql
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.backends.mysql import delivery_sql
+from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import as_json
+from pragmatic_ddd_sqlalchemy.sql import as_dicts
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 
 class DrainedQueues:
@@ -32,13 +33,11 @@ class DrainedQueues:
         }
         self._find = TableSql(
             tables.queues,
-            {"mysql": mysql_delivery_sql.FIND_DRAINED},
+            {"mysql": delivery_sql.FIND_DRAINED},
             fragments,
             other_tables={"{deliveries}": tables.deliveries},
         )
-        self._delete = TableSql(
-            tables.queues, {"mysql": mysql_delivery_sql.DELETE_DRAINED}, fragments
-        )
+        self._delete = TableSql(tables.queues, {"mysql": delivery_sql.DELETE_DRAINED}, fragments)
 
     def release(
         self, connection: sa.Connection, queues: Sequence[ClaimedQueue]

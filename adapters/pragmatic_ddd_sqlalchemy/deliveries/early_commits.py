@@ -25,7 +25,7 @@ from pragmatic_ddd.ports.deliveries import (
     OpenMark,
     describe_early_commit,
 )
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import revoked_index
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import revoked_index
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, QueueRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 

@@ -15,11 +15,12 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import own_error, successor_id
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, STATUS_INDEX
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 # No index finds the failed ones among the skipped deliveries, so only the latest are examined.
 _MAX_SKIPPED_ROWS = 5_000

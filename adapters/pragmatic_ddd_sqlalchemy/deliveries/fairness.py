@@ -29,10 +29,10 @@ from typing import NamedTuple
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import ClaimRequest
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.durable.rows import QueueKey, QueuePosition, QueueRow, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 
 _logger = logging.getLogger(__name__)
 

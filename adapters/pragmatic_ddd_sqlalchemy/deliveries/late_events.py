@@ -18,11 +18,15 @@ from collections.abc import Sequence
 import attrs
 
 from pragmatic_ddd.ports.message_headers import OCCURRED_AT
-from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery, NewRows
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchQuery, BatchSql, column_names
-from pragmatic_ddd_sqlalchemy.dialects.delivery_sql import HAS_LATER_VERSION, IS_LATER_VERSION
+from pragmatic_ddd_sqlalchemy.backends.postgresql.delivery_sql import (
+    HAS_LATER_VERSION,
+    IS_LATER_VERSION,
+)
+from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import QueuePosition, QueueRow
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.sql import column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchQuery, BatchSql
 
 _logger = logging.getLogger(__name__)
 
@@ -64,7 +68,7 @@ def reserved_queues_query(tables: DurableTables) -> BatchQuery[ReservedQueue]:
         ReservedQueue,
         by="queue_key",
         given=" ".join(column_names(FirstDelivery)),
-        computed={"has_later_version": checks},
+        computed={"has_later_version": lambda backend: checks[backend.names[0]]},
     )
     sql = attrs.evolve(
         query.sql,

@@ -16,22 +16,21 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import ClaimRequest, Stored
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.backends.mysql import delivery_sql
+from pragmatic_ddd_sqlalchemy.backends.mysql.delivery_sql import SUBSCRIPTION_COLUMNS, numbered
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.late_events import (
     first_deliveries,
     reserved_queues_query,
     warn_of_late_events,
 )
-from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery, NewQueue, NewRows
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.dialects import mysql_delivery_sql
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, column_names
-from pragmatic_ddd_sqlalchemy.dialects.dialect import render
-from pragmatic_ddd_sqlalchemy.dialects.mysql_delivery_sql import SUBSCRIPTION_COLUMNS, numbered
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.durable.group import Group
+from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, QueuePosition
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import as_json
+from pragmatic_ddd_sqlalchemy.sql import Sql, column_names, render
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 # Each number of subscriptions has its own statements, whose length grows with it.
@@ -132,7 +131,7 @@ class LoneEvents:
 
     def _build_reserve_sql(self, queue_count: int, subscription_count: int, id_count: int) -> Sql:
         columns = column_names(NewQueue)
-        text = mysql_delivery_sql.reserve_text(
+        text = delivery_sql.reserve_text(
             columns,
             queue_count=queue_count,
             subscription_count=subscription_count,
@@ -147,7 +146,7 @@ class LoneEvents:
         return Sql(render(text, fragments).text, other_tables=self._tables)
 
     def _build_insert_sql(self, row_count: int) -> Sql:
-        text = mysql_delivery_sql.insert_text(column_names(NewDelivery), row_count)
+        text = delivery_sql.insert_text(column_names(NewDelivery), row_count)
         return Sql(text, other_tables=self._tables)
 
 

@@ -26,7 +26,9 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryStatus,
 )
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
+from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits, report_lost_claim
+from pragmatic_ddd_sqlalchemy.deliveries.fairness import has_place
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import (
     OPERATOR_PRIORITY,
     SHUTDOWN_TOKEN,
     is_held_with,
@@ -35,18 +37,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
     revoked_token,
     stopping_token,
 )
-from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits, report_lost_claim
-from pragmatic_ddd_sqlalchemy.deliveries.fairness import has_place
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
-    BatchQuery,
-    BatchSql,
-    Values,
-    as_rows,
-    column_names,
-    time_text,
-)
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, database_time
+from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryAttempts,
     DeliveryId,
@@ -57,6 +48,9 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import as_json, truncated, utc
+from pragmatic_ddd_sqlalchemy.sql import Values, as_rows, column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchQuery, BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_time
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 MAX_TRACEBACK_LENGTH = 20_000
@@ -151,14 +145,12 @@ class QueueRows:
         )
         by_id = f"WHERE {_IS_THIS_DELIVERY} AND {_FENCE}"
         self._complete = _batch_completion(deliveries)
-        self._complete_one = TableSql.portable(
-            tables.deliveries, f"UPDATE {{table}} {_DONE} {by_id}"
-        )
-        self._complete_late = TableSql.portable(
+        self._complete_one = TableSql(tables.deliveries, f"UPDATE {{table}} {_DONE} {by_id}")
+        self._complete_late = TableSql(
             tables.deliveries,
             f"UPDATE {{table}} {_DONE}, takeovers = takeovers + 1 WHERE {_IS_THIS_DELIVERY}",
         )
-        self._start = TableSql.portable(
+        self._start = TableSql(
             tables.deliveries, f"UPDATE {{table}} SET is_started = :starts {by_id}"
         )
 

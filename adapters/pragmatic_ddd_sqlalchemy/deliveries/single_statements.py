@@ -23,21 +23,20 @@ from pragmatic_ddd.ports.deliveries import (
     Stored,
 )
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim
+from pragmatic_ddd_sqlalchemy.backends.postgresql import delivery_sql
+from pragmatic_ddd_sqlalchemy.backends.postgresql.replanned_sql import ReplannedSql
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.deliveries.claims import QUEUES_PER_WORKER
 from pragmatic_ddd_sqlalchemy.deliveries.doubtful_claims import DoubtfulClaims
 from pragmatic_ddd_sqlalchemy.deliveries.late_events import first_deliveries, late_in_batch
-from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewDelivery
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.dialects import delivery_sql
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import column_names
-from pragmatic_ddd_sqlalchemy.dialects.dialect import render
-from pragmatic_ddd_sqlalchemy.dialects.replanned_sql import ReplannedSql
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import suspension_marker
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
+from pragmatic_ddd_sqlalchemy.durable.group import Group
+from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery
 from pragmatic_ddd_sqlalchemy.durable.rows import ClaimRow, DeliveryReference, claimed_delivery
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
-from pragmatic_ddd_sqlalchemy.durable.transactions import suspension_marker
 from pragmatic_ddd_sqlalchemy.rows import as_json, fence_of
+from pragmatic_ddd_sqlalchemy.sql import column_names, render
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 # The server holds a statement's parameters in memory several times over.

@@ -34,15 +34,17 @@ from pragmatic_ddd_sqlalchemy.deliveries.lone_events import LoneEvents
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair, Wake
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.single_statements import Polled, SingleStatements
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows, key_of
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
+from pragmatic_ddd_sqlalchemy.durable.group import Group, key_of
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
-from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
+from pragmatic_ddd_sqlalchemy.sql import as_rows
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 

@@ -7,17 +7,18 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd_sqlalchemy.connections.snapshot_isolation import without_snapshot_conflicts
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, time_text
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, database_time
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
+from pragmatic_ddd_sqlalchemy.durable.group import Group, key_of
 from pragmatic_ddd_sqlalchemy.durable.rows import SubscriptionRow
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import as_rows
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_time
 
 _logger = logging.getLogger(__name__)
 
@@ -27,89 +28,6 @@ SELECT subscriber, event_type, delay_ms, is_ordered, depends_on, is_paused, prob
     {now} AS clock
 FROM {table} WHERE consumer_group = :group
 """
-
-
-@attrs.frozen
-class Group:
-    """The subscriptions of one group, as a transaction has read them.
-
-    Attributes:
-        name: The consumer group.
-        now: The database time.
-        rows: The rows of the table.
-    """
-
-    name: str
-    now: dt.datetime
-    rows: Sequence[SubscriptionRow]
-
-    def registrations(self, event_type: str) -> list[Registration]:
-        """Return the subscriptions to an event name."""
-        return [
-            Registration(
-                subscriber=row["subscriber"],
-                event_type=event_type,
-                delay=row["delay_ms"] * _MILLISECOND,
-                is_ordered=bool(row["is_ordered"]),
-                depends_on=json.loads(row["depends_on"]),
-            )
-            for row in self.rows
-            if row["event_type"] == event_type
-        ]
-
-    @property
-    def subscribers(self) -> list[str]:
-        """The subscribers' names, in alphabetical order."""
-        return sorted({row["subscriber"] for row in self.rows})
-
-    def missing(self, registrations: Iterable[Registration]) -> list[Registration]:
-        """Return the registrations that have no row."""
-        keys = {(row["subscriber"], row["event_type"]) for row in self.rows}
-        return [registration for registration in registrations if key_of(registration) not in keys]
-
-    def times_since_served(self) -> dict[tuple[str, str], dt.timedelta]:
-        """Return the age of the last heartbeat for each subscriber and event name."""
-        return {
-            (row["subscriber"], row["event_type"]): self.now - utc(row["served_at"])
-            for row in self.rows
-        }
-
-    def dependents(self) -> dict[str, set[str]]:
-        """Return the subscribers that wait for each subscriber, for any event."""
-        found: dict[str, set[str]] = {}
-        for row in self.rows:
-            for name in json.loads(row["depends_on"]):
-                found.setdefault(name, set()).add(row["subscriber"])
-        return found
-
-    def is_paused(self, subscriber: str) -> bool:
-        """Return whether an operator has paused a subscriber."""
-        return any(row["is_paused"] for row in self._rows_of(subscriber))
-
-    def probe_at(self, subscriber: str) -> dt.datetime | None:
-        """Return the time of the next probe, if an error has paused a subscriber."""
-        times = (utc(row["probe_at"]) for row in self._rows_of(subscriber) if row["probe_at"])
-        return max(times, default=None)
-
-    def is_active(self, subscriber: str) -> bool:
-        """Return whether neither an operator nor an error has paused a subscriber."""
-        return not any(row["is_paused"] or row["probe_at"] for row in self._rows_of(subscriber))
-
-    def longest_delay(self, subscriber: str) -> dt.timedelta:
-        """Return the longest delay of a subscriber and of those that it waits for."""
-        names = [subscriber]
-        dependents = self.dependents()
-        for name in names:  # it grows
-            names += [
-                dependency
-                for dependency, waiting in dependents.items()
-                if name in waiting and dependency not in names
-            ]
-        delays = (row["delay_ms"] for name in names for row in self._rows_of(name))
-        return max(delays, default=0) * _MILLISECOND
-
-    def _rows_of(self, subscriber: str) -> list[SubscriptionRow]:
-        return [row for row in self.rows if row["subscriber"] == subscriber]
 
 
 class SubscriptionRows:
@@ -125,7 +43,7 @@ class SubscriptionRows:
         self._clock_offset = 0.0
         self._table = table
         self._group = group
-        self._read = TableSql.portable(table, _READ)
+        self._read = TableSql(table, _READ)
 
     def read(self, connection: sa.Connection) -> Group:
         """Return the group's subscriptions, without locking them."""
@@ -253,8 +171,3 @@ def stored_options(registration: Registration) -> dict[str, object]:
         "is_ordered": int(registration.is_ordered),
         "depends_on": json.dumps(sorted(registration.depends_on)),
     }
-
-
-def key_of(registration: Registration) -> tuple[str, str]:
-    """Return what identifies a subscription within its group."""
-    return registration.subscriber, registration.event_type

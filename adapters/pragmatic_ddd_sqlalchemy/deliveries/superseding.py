@@ -25,8 +25,7 @@ from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH, OCCURRED_AT
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names, time_text
+from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryId,
     DeliveryReference,
@@ -35,6 +34,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, STATUS_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
+from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 _logger = logging.getLogger(__name__)

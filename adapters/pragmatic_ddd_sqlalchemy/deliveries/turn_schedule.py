@@ -14,12 +14,12 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.durable.bursts import Burst, LastTurns
 from pragmatic_ddd.application.durable.rate_limiter import Booking, ClockReading, TurnRequest
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_parameter, time_text
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.durable.tables import burst_table
-from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.errors import is_missing_table_error, is_permission_error
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_parameter, time_text
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 _NANOSECONDS = 1e9  # per second
 _HAS_KEY = "consumer_group = :group AND subscriber = :subscriber"
@@ -70,10 +70,10 @@ class SqlAlchemyTurnSchedule:
         self._key = {"group": group, "subscriber": subscriber}
         self._book = TableSql(table, {"postgresql": _BOOK})
         self._insert_or_lock = TableSql(table, _INSERT_OR_LOCK)
-        self._read = TableSql.portable(table, _READ, {"has_key": _HAS_KEY})
-        self._update = TableSql.portable(table, _UPDATE, {"has_key": _HAS_KEY})
+        self._read = TableSql(table, _READ, {"has_key": _HAS_KEY})
+        self._update = TableSql(table, _UPDATE, {"has_key": _HAS_KEY})
         self._bursts = burst_table(sa.MetaData(), table.schema)
-        self._read_burst = TableSql.portable(self._bursts, _READ_BURST, {"has_key": _HAS_KEY})
+        self._read_burst = TableSql(self._bursts, _READ_BURST, {"has_key": _HAS_KEY})
         columns = self._bursts.c.keys()
         values = [name for name in columns if name not in self._bursts.primary_key.columns]
         self._replace_burst = BatchSql(self._bursts).insert(

@@ -17,7 +17,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.inbox.namespaces import stored_name
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH
 
 REFRESH_INTERVAL = dt.timedelta(minutes=1)

@@ -20,10 +20,10 @@ from pragmatic_ddd.application.inbox import Verdict, place_of, verdict_on
 from pragmatic_ddd.application.inbox.watermark import admits, skipped_by
 from pragmatic_ddd.ports.event_place import BEFORE_ALL
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IInbox
-from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
-from pragmatic_ddd_sqlalchemy.dialects.watermark_sql import Row, WatermarkSql, place_columns
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions, WorkT
 from pragmatic_ddd_sqlalchemy.rows import checked_text
+from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
+from pragmatic_ddd_sqlalchemy.statements.watermark_sql import Row, WatermarkSql, place_columns
 from pragmatic_ddd_sqlalchemy.tables import inbox_table, watermark_table
 
 _KEYS = ("subscriber", "aggregate_type", "aggregate_id")

@@ -13,10 +13,10 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports import OutboxMode, OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.timers import TimerKind
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import successor_id
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import column_names
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
+from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, MYSQL
@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.read_models.states import (
 )
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.sagas.handler import early_event_id
+from pragmatic_ddd_sqlalchemy.sql import column_names
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 
 _KEYS_PER_STATEMENT = 1000

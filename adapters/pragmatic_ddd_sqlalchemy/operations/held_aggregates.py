@@ -5,12 +5,11 @@ import datetime as dt
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import (
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import (
     holder_of,
     is_shutting_down,
     lease_extension,
 )
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     QueuePosition,
     QueueRow,
@@ -18,6 +17,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 
 class _ClaimedEvent(QueuePosition):

@@ -12,7 +12,6 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, safe_repr
 from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING, by_status
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, as_rows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, SagaRow, StoredTime
 from pragmatic_ddd_sqlalchemy.operations.cursors import Position, cursor_of, is_after, position_of
 from pragmatic_ddd_sqlalchemy.operations.saga_state import read_state
@@ -24,6 +23,8 @@ from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
     TimerOperations,
 )
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
+from pragmatic_ddd_sqlalchemy.sql import as_dicts, as_rows
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 T = TypeVar("T")

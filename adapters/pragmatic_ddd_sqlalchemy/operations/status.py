@@ -8,11 +8,12 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
-from pragmatic_ddd_sqlalchemy.dialects.dialect import names_of, render
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time as database_time  # noqa: PLC0414  # released here
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import names_of
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, UNSENT
 from pragmatic_ddd_sqlalchemy.rows import utc as utc  # noqa: PLC0414
+from pragmatic_ddd_sqlalchemy.sql import render
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time as database_time  # noqa: PLC0414  # released here
 
 _RATE_WINDOW = dt.timedelta(minutes=1)
 _MAX_RATE_ROWS = 10_000  # at a high rate, the window shrinks to the latest rows

@@ -30,7 +30,6 @@ from pragmatic_ddd_sqlalchemy.deliveries.selection import (
     SubscriberSql,
 )
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryId,
     DeliveryReference,
@@ -57,6 +56,8 @@ from pragmatic_ddd_sqlalchemy.read_models.states import (
     read_statuses,
 )
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
+from pragmatic_ddd_sqlalchemy.sql import RowT, as_rows, column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 

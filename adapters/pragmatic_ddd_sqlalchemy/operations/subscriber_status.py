@@ -18,7 +18,6 @@ from pragmatic_ddd_sqlalchemy.deliveries.selection import (
 )
 from pragmatic_ddd_sqlalchemy.deliveries.store import backlogs_of
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.durable.tables import (
     DurableTables,
     rate_limit_table,
@@ -34,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.read_models.states import (
     read_statuses,
 )
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import schema_of
 
 SERVED_WITHIN = 3 * HEARTBEAT_INTERVAL
 # The alert SubscriberKeepsFailing has the same threshold.

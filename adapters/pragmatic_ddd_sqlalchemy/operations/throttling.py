@@ -7,7 +7,7 @@ import datetime as dt
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
+from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.rows import utc
 
 # Workers that take no turn for longer are busy with their handlers, or no longer have a limit.

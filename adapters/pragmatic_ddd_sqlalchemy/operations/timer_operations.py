@@ -11,13 +11,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, of_type
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerKind
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
-    BatchSql,
-    RowT,
-    as_rows,
-    column_names,
-    time_text,
-)
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow, TimerSummary
 from pragmatic_ddd_sqlalchemy.durable.tables import TIMER_INDEX
 from pragmatic_ddd_sqlalchemy.operations.cursors import START, cursor_of, is_after, position_of
@@ -27,6 +20,8 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import Subscriber
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
+from pragmatic_ddd_sqlalchemy.sql import RowT, as_rows, column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.timers.store import (
     MAX_RETRY_DELAY,
     TimerRows,

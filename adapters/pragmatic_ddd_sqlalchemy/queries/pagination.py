@@ -32,7 +32,7 @@ from sqlalchemy.sql import operators
 from pragmatic_ddd.application.arguments import check_count, check_type, is_callable, of_type
 from pragmatic_ddd.errors import ScrollPositionError
 from pragmatic_ddd.ports import PageRequest, PageResult, ScrollPosition, ScrollResult, ScrollValue
-from pragmatic_ddd_sqlalchemy.dialects.mysql import is_mariadb
+from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import is_mariadb
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 
 RowT = TypeVar("RowT")

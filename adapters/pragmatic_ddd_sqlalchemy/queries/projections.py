@@ -17,12 +17,12 @@ from sqlalchemy.orm import Session, sessionmaker
 from pragmatic_ddd.application.arguments import check_count, check_type, of_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.connections.engine import READ_ONLY
-from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
 from pragmatic_ddd_sqlalchemy.connections.replication import (
     replication_barrier,
     shows_unreplicated_commits,
 )
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
+from pragmatic_ddd_sqlalchemy.event_loops import can_await
 from pragmatic_ddd_sqlalchemy.keys import key_value
 from pragmatic_ddd_sqlalchemy.repository import Repository
 

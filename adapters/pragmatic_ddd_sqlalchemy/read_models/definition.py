@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.sql import schema_of
 
 
 @attrs.frozen(kw_only=True)

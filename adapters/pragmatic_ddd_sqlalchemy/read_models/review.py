@@ -9,7 +9,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions, ITransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions, ITransactions
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.gaps import missing_events, unexplained_rows
 from pragmatic_ddd_sqlalchemy.read_models.history import (

@@ -11,12 +11,12 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration, SubscriberBacklog
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.history import is_late_start
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import as_rows
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 
 _STALLED_AFTER = dt.timedelta(minutes=5)
 _UNFINISHED = (DeliveryStatus.PENDING, DeliveryStatus.RETRYING, DeliveryStatus.FAILED)

@@ -13,9 +13,9 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.errors import is_denied
+from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.tables import outbox_archive_table, outbox_message
 
 _logger = logging.getLogger(__name__)

@@ -25,9 +25,7 @@ from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
 from pragmatic_ddd.ports import IOutboxStore, OutboxMessage, PublishPath
-from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import RECORD_COLUMNS, CdcSql
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
-from pragmatic_ddd_sqlalchemy.dialects.sqlite import NEEDS_SERVER
+from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import NEEDS_SERVER, RECORD_COLUMNS, CdcSql
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.rows import (
     Row,
@@ -38,6 +36,7 @@ from pragmatic_ddd_sqlalchemy.rows import (
     row_of,
     truncated,
 )
+from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 

@@ -42,16 +42,16 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox import batch_cutoff
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
-from pragmatic_ddd_sqlalchemy.connections.outages import Outages
-from pragmatic_ddd_sqlalchemy.connections.timeouts import terminate_suspended
-from pragmatic_ddd_sqlalchemy.dialects.dialect import (
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
     IOutboxDialect,
     Locked,
     LockedRow,
     aggregates_json,
 )
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.connections.outages import Outages
+from pragmatic_ddd_sqlalchemy.connections.timeouts import terminate_suspended
 from pragmatic_ddd_sqlalchemy.rows import NO_TOKEN, as_json, claimed_of, truncated
+from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 

@@ -20,12 +20,12 @@ from pragmatic_ddd.ports.outbox_message import (
     Reservation,
     StoredMessage,
 )
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Inserted, IOutboxDialect
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
-from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted, IOutboxDialect
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import translate_error
 from pragmatic_ddd_sqlalchemy.rows import check_within_horizon, checked_token, row_of
+from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
 
 _SCHEMA_ON_POSTGRESQL = sa.text("""

@@ -20,9 +20,9 @@ from sqlalchemy.util import concurrency
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
-from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
+from pragmatic_ddd_sqlalchemy.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.store.notifications import (
     CLOSE_SECONDS,
     MIN_INTERVAL_SECONDS,

@@ -14,9 +14,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_non_blank, checked_ids
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd_sqlalchemy.dialects.dialect import Statements
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements
 from pragmatic_ddd_sqlalchemy.rows import Row, as_json, distinct_keys, truncated
+from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.store.archives import ArchiveGuard
 from pragmatic_ddd_sqlalchemy.tables import ERASED, MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions, back_off

@@ -27,7 +27,7 @@ from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.threads import WakeUp, start_thread
 from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql, schema_of
+from pragmatic_ddd_sqlalchemy.sql import Sql, schema_of
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)

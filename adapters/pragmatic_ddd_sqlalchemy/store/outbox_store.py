@@ -24,6 +24,9 @@ from pragmatic_ddd.ports.outbox_message import (
     Reservation,
     StoredMessage,
 )
+from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import NEEDS_SERVER
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, outbox_dialect
 from pragmatic_ddd_sqlalchemy.connections.application_loop import application_loop_of
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     SINGLE_CONNECTION_POOLS,
@@ -38,11 +41,6 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.suspension import begin_with_idle_limit
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
-from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect, outbox_dialect
-from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import cdc_sql
-from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
-from pragmatic_ddd_sqlalchemy.dialects.sqlite import NEEDS_SERVER
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.row_security import warn_of_hidden_rows
 from pragmatic_ddd_sqlalchemy.rows import (
@@ -56,6 +54,8 @@ from pragmatic_ddd_sqlalchemy.rows import (
     truncated,
 )
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
+from pragmatic_ddd_sqlalchemy.sql import Sql
+from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, CdcRows
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
@@ -144,7 +144,8 @@ class SqlAlchemyOutboxStore:
     def __attrs_post_init__(self) -> None:
         check_engine(self.engine, allow_async=True)
         check_count("largest_record_bytes", self.largest_record_bytes)
-        if self.mode is not OutboxMode.RELAY and self.engine.dialect.name == "sqlite":
+        backend = backend_of(self.engine.dialect)
+        if self.mode is not OutboxMode.RELAY and backend.cdc is None:
             raise ConfigurationError([NEEDS_SERVER])
         watch_errors(self.engine.dialect)
         self._dialect = outbox_dialect(self.table, self.engine.dialect)
@@ -164,7 +165,7 @@ class SqlAlchemyOutboxStore:
             self._dialect.statements, self._store_transactions, self.horizon, self.archive
         )
         self.cdc = CdcRows(
-            cdc_sql(self.table, self.engine.dialect),
+            None if backend.cdc is None else backend.cdc(self.table, self.engine.dialect),
             self._store_transactions,
             functools.partial(self._inserter.store, reservation=None, mode=self.mode),
             self.largest_record_bytes,

@@ -9,11 +9,12 @@ from sqlalchemy.orm import class_mapper
 
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_rows, time_text
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import as_rows
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 _READ = "SELECT * FROM {table} WHERE owner_key = :owner_key {for_update}"
 
@@ -31,7 +32,7 @@ class SagaRows:
         self._table = table
         sql = BatchSql(table)
         self._upsert = sql.insert(" ".join(table.c.keys()), or_add_to="handled")
-        self._read = TableSql.portable(table, _READ)
+        self._read = TableSql(table, _READ)
         self._try_lock = sql.select(_PurgeCandidate, by="owner_key", skip_locked=True)
         self._delete = sql.delete(row_by_row=True)
         self._delete_batch = sql.delete()

@@ -18,13 +18,14 @@ from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, che
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
 from pragmatic_ddd_sqlalchemy.connections.snapshot_isolation import without_snapshot_conflicts
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, Values, as_rows, time_text
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.rows import message_of, row_of, utc
+from pragmatic_ddd_sqlalchemy.sql import Values, as_rows
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
 from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
@@ -75,7 +76,7 @@ class TimerRows:
         sql = BatchSql(tables.timers)
         self._location = TableLocation(store.engine, table)
         self._clock = TableSql(table, _CLOCK)
-        self._now = TableSql.portable(table, "{now}")
+        self._now = TableSql(table, "{now}")
         names = table.c.keys()
         values = " ".join(column.name for column in table.c if not column.primary_key)
         self._set = sql.insert(" ".join(names), or_replace=values)
@@ -83,7 +84,7 @@ class TimerRows:
         self._delete = sql.delete(row_by_row=True)
         self._delete_batch = sql.delete()
         self._delete_all = sql.delete(by="owner_key", row_by_row=True)
-        self._lock = TableSql.portable(table, f"SELECT * {_BY_KEY} {{for_update}}")
+        self._lock = TableSql(table, f"SELECT * {_BY_KEY} {{for_update}}")
 
     @contextlib.contextmanager
     def scoped(self, *, outbox: str, clock: Clock, on_applied: OnApplied) -> Iterator[None]:

@@ -20,7 +20,6 @@ from pragmatic_ddd.application.events.decoding_errors import is_invalid_event
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryId,
     DeliveryMessage,
@@ -31,6 +30,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 T = TypeVar("T")

@@ -30,8 +30,8 @@ from pragmatic_ddd.ports.outbox_message import (
     StoredMessage,
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Locked
 from pragmatic_ddd_sqlalchemy.connections.engine import reads_only
-from pragmatic_ddd_sqlalchemy.dialects.dialect import Locked
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer
 from tests.acceptance.faults.diary import Diary
 from tests.acceptance.faults.failpoints import Failpoints

@@ -10,7 +10,7 @@ from pragmatic_ddd.ports import Backlog
 from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, rejects
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
-from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import OutboxDatabase
 

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
-from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from tests.acceptance.kinds.virtual_time import StoreInVirtualTime, VirtualTime
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import OutboxDatabase, outbox_database, postgresql_engine

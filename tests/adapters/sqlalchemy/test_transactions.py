@@ -11,8 +11,8 @@ from psycopg import errors as psycopg_errors
 from sqlalchemy import exc
 
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
-from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations, StoreTransactions
 from tests.databases import outbox_database, sqlite_engine
 

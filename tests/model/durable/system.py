@@ -15,7 +15,7 @@ from pragmatic_ddd.ports.timers import TimerChange, TimerKind
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import Versioned
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.model.durable.reference import (
     EXPIRED,
     LEASE,

@@ -23,7 +23,7 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
 from pragmatic_ddd_sqlalchemy.deliveries import changes, claim_revocation
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.operations.history import erasure
 from pragmatic_ddd_sqlalchemy.read_models import loader
 from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelState

@@ -29,7 +29,6 @@ from pragmatic_ddd.ports import IOutboxStore, OutboxMode, PublishPath
 from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory, read_only
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
 from pragmatic_ddd_sqlalchemy.errors import DDL, is_permission_error, translated
 from pragmatic_ddd_sqlalchemy.operations.doctor import (
@@ -41,6 +40,7 @@ from pragmatic_ddd_sqlalchemy.operations.doctor import (
 from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import CheckSkippedError
 from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
 from pragmatic_ddd_sqlalchemy.schema import schema_problems
+from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.store.cdc import RELEASE_ADVICE
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import (

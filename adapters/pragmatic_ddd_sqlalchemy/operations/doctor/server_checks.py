@@ -12,8 +12,6 @@ from pragmatic_ddd.application.diagnosis import Problem, Severity, warning
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit, is_in_memory
 from pragmatic_ddd_sqlalchemy.connections.process_list import query_sessions
 from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import is_unprepared
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.errors import (
     DDL,
     is_denied,
@@ -22,6 +20,8 @@ from pragmatic_ddd_sqlalchemy.errors import (
 )
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL, OUTBOX_DDL
 from pragmatic_ddd_sqlalchemy.row_security import hidden_rows
+from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
 from pragmatic_ddd_sqlalchemy.tables import DURABLE_DDL
 
@@ -236,7 +236,7 @@ def _lacks_privilege(table: sa.Table, privilege: str, connection: sa.Connection)
         "assignments": f"{columns[-1]} = NULL",
     }
     try:
-        TableSql.portable(table, _PROBES[privilege], fragments).on(connection).execute(connection)
+        TableSql(table, _PROBES[privilege], fragments).on(connection).execute(connection)
     except DBAPIError as error:
         if not is_denied(error) and not is_read_only(error):
             raise

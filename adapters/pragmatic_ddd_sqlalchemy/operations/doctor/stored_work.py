@@ -6,10 +6,11 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.timers import SagaStatus, TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group, SubscriptionRows
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows
+from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
+from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.sql import as_rows
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 

@@ -19,7 +19,6 @@ from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
 from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import (
     AggregateRows,
@@ -32,6 +31,7 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import find_read_mode
 from pragmatic_ddd_sqlalchemy.operations.timer_operations import TimerOperations
 from pragmatic_ddd_sqlalchemy.read_models.states import wait_for_batches
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.tables import ERASED, UNCONFIRMED_AT
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 

@@ -15,19 +15,15 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
-from pragmatic_ddd_sqlalchemy.deliveries.new_rows import NewQueue
 from pragmatic_ddd_sqlalchemy.deliveries.selection import FINISHED, UNFINISHED
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import (
-    BatchSql,
-    Values,
-    column_names,
-    time_text,
-)
+from pragmatic_ddd_sqlalchemy.durable.new_rows import NewQueue
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, QueueKey, QueueRow, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.moving.names import Rename, SubscriberKey, belongs_to
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import Values, column_names
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 
 _IDS_PER_PAGE = 2000
 _MAX_BYTES_IN_MEMORY = 4_000_000

@@ -15,7 +15,6 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.moving.deliveries import DeliveryMove, MergeReport
 from pragmatic_ddd_sqlalchemy.operations.moving.inboxes import InboxMove
@@ -37,6 +36,7 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     known_subscribers,
 )
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 

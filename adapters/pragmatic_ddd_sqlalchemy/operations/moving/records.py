@@ -19,9 +19,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.ports.timers import TimerKind
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.moving.names import SubscriberKey, belongs_to
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 
 # A stored format: see ADR 0040.
 _MARKER = "(moved subscriber)"

@@ -11,12 +11,12 @@ from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.message_headers import PREVIOUS_PLACE
 from pragmatic_ddd.ports.timers import SagaStatus
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.moving.names import Rename, SubscriberKey
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 _PAGE_SIZE = 1000
 _UNSENT = (OutboxStatus.PENDING.value, OutboxStatus.PROCESSING.value, OutboxStatus.FAILED.value)

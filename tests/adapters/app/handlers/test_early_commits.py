@@ -12,8 +12,8 @@ from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus, OpenMark
 from pragmatic_ddd_app import RetryLater
 from pragmatic_ddd_pytest import OutboxTester
-from pragmatic_ddd_sqlalchemy.deliveries.claim_tokens import revoked_token
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import revoked_token
 from tests.adapters.app.handlers.test_allow_commit import ASYNC_DRIVERS, last_error
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,

@@ -16,7 +16,7 @@ from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd_app import AggregateRoot, DomainError, Retry, Versioned, commands_in
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.connections import unprepared_sqlite
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,

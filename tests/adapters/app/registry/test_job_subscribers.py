@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Job, Router, enqueue
-from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import Group
+from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from tests import servers
 from tests.adapters.app.test_jobs import Write, commit, writing_router

@@ -15,8 +15,8 @@ from pragmatic_ddd.ports.outbox import current_store_call
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections import mysql_sessions, store_pool
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import mariadb_engine, outbox_database

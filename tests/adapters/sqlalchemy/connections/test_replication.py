@@ -32,7 +32,7 @@ from pragmatic_ddd_sqlalchemy import (
     watermark_table,
 )
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.operations import DatabaseChecks
 from pragmatic_ddd_sqlalchemy.operations.doctor import server_checks
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS

@@ -5,7 +5,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine.default import DefaultDialect
 
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, Note, notes, on_every_database
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from tests.adapters.sqlalchemy.durable.service import TABLES, on_postgresql
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events
 

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus, Registration
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, an_app, change, rows, states
 from tests.adapters.sqlalchemy.durable.store_steps import (
     MAIL,

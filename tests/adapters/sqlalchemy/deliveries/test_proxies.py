@@ -10,9 +10,9 @@ from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
-from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,

@@ -18,8 +18,8 @@ from pragmatic_ddd_sqlalchemy import (
     rate_limit_table,
     validate_schema,
 )
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,

@@ -32,7 +32,7 @@ from pragmatic_ddd.ports.deliveries import (
 )
 from pragmatic_ddd_sqlalchemy import durable_ddl, durable_tables, validate_schema
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -213,7 +213,7 @@ def test_the_server_ends_the_transaction_of_a_suspended_process(store, new_engin
 
 @on_postgresql
 def test_a_transaction_suspended_within_a_statement_is_terminated(store, database, monkeypatch):
-    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.durable.transactions._MIN_TIMEOUT", 2 * SECOND)
+    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.deliveries.transactions._MIN_TIMEOUT", 2 * SECOND)
     store.store(events("a1"))
     engine = create_async_engine(database.url.set(drivername="postgresql+asyncpg"))
     suspended = DeliveryTransactions(engine.sync_engine, TABLES, SECOND)

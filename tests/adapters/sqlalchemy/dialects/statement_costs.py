@@ -15,8 +15,8 @@ import attrs
 import psycopg
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
+from pragmatic_ddd_sqlalchemy.sql import Sql
 
 SCAN = "(scan)"
 PRIMARY = "(primary)"

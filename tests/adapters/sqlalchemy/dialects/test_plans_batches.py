@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import A_MINUTE, failed
-from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.rows import as_json
 from tests.adapters.sqlalchemy.dialects.statement_costs import (
     MariaDbMeter,

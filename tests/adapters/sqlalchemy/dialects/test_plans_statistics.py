@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports import FailedTry
-from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from tests.adapters.sqlalchemy.dialects.statement_costs import MariaDbMeter, costs_of
 from tests.databases import (
     OutboxDatabase,

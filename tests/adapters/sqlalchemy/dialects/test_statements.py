@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation, delivered, failed
-from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import (

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, Base, an_app
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, finish
 from tests.databases import own_database, start_in_wal_mode

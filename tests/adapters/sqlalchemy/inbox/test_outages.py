@@ -19,13 +19,13 @@ from pragmatic_ddd.ports import Handling
 from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.connections import timeouts
-from pragmatic_ddd_sqlalchemy.connections.event_loops import (
+from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
+from pragmatic_ddd_sqlalchemy.event_loops import (
     LoopThread,
     call_on,
     close_connections,
     sleep,
 )
-from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
 from tests.adapters.sqlalchemy.outboxes import engine_of, set_on_connect
 from tests.inboxes import InboxDatabase, inbox_database

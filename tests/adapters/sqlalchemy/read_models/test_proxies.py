@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.sqlalchemy.deliveries.test_proxies import proxied
 from tests.adapters.sqlalchemy.durable.service import HOUR, PATIENCE, notes, publish
 from tests.adapters.sqlalchemy.read_models.journal import TABLES, a_loader, run

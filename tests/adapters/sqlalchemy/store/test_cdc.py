@@ -12,7 +12,7 @@ from pragmatic_ddd.ports import Delivered, FailedTry, OutboxStatus
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
-from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import cdc_sql
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
 from tests.adapters.console.visitor import text_of, visitor_of
@@ -284,7 +284,7 @@ def test_confirmed_rows_are_not_read_even_with_statistics_from_an_outage(outbox)
     confirm_all(store)
     store.store([a_message(), a_message()])
     meter = PostgreSqlMeter("force_custom_plan") if is_postgresql else MariaDbMeter()
-    sql = cdc_sql(outbox.table, outbox.engine.dialect)
+    sql = backend_of(outbox.engine.dialect).cdc(outbox.table, outbox.engine.dialect)
 
     with costs_of(outbox.engine, outbox.table, meter, statements=sql) as costs:
         store.cdc.lag()

@@ -8,9 +8,9 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, failed, message_ids
-from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
-from pragmatic_ddd_sqlalchemy.dialects.dialect import Statements
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
+from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.statements import once_after
 from tests.databases import OutboxDatabase, mariadb_engine, outbox_database, postgresql_engine

@@ -24,7 +24,7 @@ from pragmatic_ddd.testing.messages import (
     message_ids,
 )
 from pragmatic_ddd_local import CountingMetrics
-from pragmatic_ddd_sqlalchemy.dialects.mysql import MySqlDialect
+from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import MySqlDialect
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.databases import (

@@ -18,9 +18,9 @@ from pragmatic_ddd_app import RateLimit, Retry
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_sqlalchemy import inbox_table, read_model_table, watermark_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.deliveries.turn_schedule import SqlAlchemyTurnSchedule
 from pragmatic_ddd_sqlalchemy.durable.tables import burst_table, hashed_key, rate_limit_table
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving import deliveries, sagas
 from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelPhase, start_of

@@ -11,11 +11,11 @@ from typing import Protocol, TypeVar
 
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.suspension import begin_on_mysql
 from pragmatic_ddd_sqlalchemy.connections.timeouts import suspension_limit, terminate_suspended
-from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
 from pragmatic_ddd_sqlalchemy.tables import outbox_message

@@ -16,9 +16,9 @@ import sqlalchemy as sa
 from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.ports.outbox_message import Reservation
 from pragmatic_ddd_sqlalchemy.connections.limits import TIDB_PROBLEM, limits_of
-from pragmatic_ddd_sqlalchemy.dialects.sql import TABLE, Sql
 from pragmatic_ddd_sqlalchemy.outbox_indexes import index_name
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, ENTRY_COLUMNS, Row, as_json
+from pragmatic_ddd_sqlalchemy.sql import Sql, render
 
 T = TypeVar("T")
 
@@ -203,16 +203,6 @@ def names_of(table: sa.Table, dialect: sa.Dialect) -> dict[str, str | sa.Table]:
         "entry_columns": ", ".join(f"o.{column}" for column in ENTRY_COLUMNS),
         **{placeholder: name.replace(":", r"\:") for placeholder, name in names.items()},
     }
-
-
-def render(text: str, names: Mapping[str, str | sa.Table]) -> Sql:
-    """Replace placeholders, such as ``{outbox}``, with names and SQL fragments."""
-    table = None
-    for placeholder, name in names.items():
-        if isinstance(name, sa.Table):  # its schema depends on the connection
-            table = name
-        text = text.replace("{" + placeholder + "}", name if isinstance(name, str) else TABLE)
-    return Sql(text, table)
 
 
 def render_all(texts: Statements[str], names: Mapping[str, str | sa.Table]) -> Statements[Sql]:

@@ -17,7 +17,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.inbox.watermark import SkippedRange
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 _FRAGMENTS = {
     "to": """epoch = :epoch, aggregate_version = :aggregate_version, event_index = :event_index,
@@ -85,27 +85,27 @@ class WatermarkSql:
 
     @_advance.default
     def _make_advance(self) -> TableSql:
-        return TableSql.portable(self.table, _ADVANCE, _FRAGMENTS)
+        return TableSql(self.table, _ADVANCE, _FRAGMENTS)
 
     @_advance_version.default
     def _make_advance_version(self) -> TableSql:
-        return TableSql.portable(self.table, _ADVANCE_VERSION, _FRAGMENTS)
+        return TableSql(self.table, _ADVANCE_VERSION, _FRAGMENTS)
 
     @_delete.default
     def _make_delete(self) -> TableSql:
-        return TableSql.portable(self.table, _DELETE, _FRAGMENTS)
+        return TableSql(self.table, _DELETE, _FRAGMENTS)
 
     @_find_skipped.default
     def _make_find_skipped(self) -> TableSql:
-        return TableSql.portable(self.table, _FIND_SKIPPED, _FRAGMENTS)
+        return TableSql(self.table, _FIND_SKIPPED, _FRAGMENTS)
 
     @_lock.default
     def _make_lock(self) -> TableSql:
-        return TableSql.portable(self.table, _LOCK, _FRAGMENTS)
+        return TableSql(self.table, _LOCK, _FRAGMENTS)
 
     @_move.default
     def _make_move(self) -> TableSql:
-        return TableSql.portable(self.table, _MOVE, _FRAGMENTS)
+        return TableSql(self.table, _MOVE, _FRAGMENTS)
 
     @_open.default
     def _make_open(self) -> TableSql:

@@ -6,11 +6,14 @@ still apply. This module applies ``schema_translate_map`` itself.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import attrs
 import sqlalchemy as sa
+
+Values = Mapping[str, Any]
+RowT = TypeVar("RowT", bound=Mapping[str, object])
 
 TABLE = "{table}"
 
@@ -111,6 +114,32 @@ class Sql:
             compiled = _Compiled.of(self.text, self._tables, dialect)
             self._compiled[dialect] = compiled
         return compiled
+
+
+def render(text: str, names: Mapping[str, str | sa.Table]) -> Sql:
+    """Replace placeholders, such as ``{outbox}``, with names and SQL fragments."""
+    table = None
+    for placeholder, name in names.items():
+        if isinstance(name, sa.Table):  # its schema depends on the connection
+            table = name
+        text = text.replace("{" + placeholder + "}", name if isinstance(name, str) else TABLE)
+    return Sql(text, table)
+
+
+def as_dicts(result: "sa.CursorResult[*tuple[Any, ...]]") -> list[dict[str, Any]]:
+    """Return the rows of a result by column name."""
+    names = tuple(result.keys())
+    return [dict(zip(names, row, strict=True)) for row in result.all()]
+
+
+def as_rows(_row_type: type[RowT], result: "sa.CursorResult[*tuple[Any, ...]]") -> list[RowT]:
+    """Return the rows of a result whose columns are the keys of a ``TypedDict``."""
+    return cast("list[RowT]", as_dicts(result))
+
+
+def column_names(row_type: type[RowT]) -> tuple[str, ...]:
+    """Return the keys of a ``TypedDict``, including the inherited ones."""
+    return tuple(row_type.__annotations__)
 
 
 def _with_tables(

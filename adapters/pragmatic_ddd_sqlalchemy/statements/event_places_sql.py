@@ -6,7 +6,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 # If the version does not increase, a new aggregate has reused the id of a deleted one.
 _POSTGRESQL = """
@@ -87,7 +87,7 @@ class EventPlacesSql:
 
     @_read_back.default
     def _make_read_back(self) -> TableSql:
-        return TableSql.portable(self.table, _READ_BACK, _FRAGMENTS)
+        return TableSql(self.table, _READ_BACK, _FRAGMENTS)
 
     def move(self, connection: sa.Connection, batch: str) -> Sequence[Moved]:
         """Write a JSON batch of positions. Return each aggregate's epoch and previous position."""

@@ -12,22 +12,18 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.outbox_message import Reservation
-from pragmatic_ddd_sqlalchemy.dialects.dialect import (
+from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import NEEDS_SERVER
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
     Inserted,
     Locked,
     Statements,
     aggregates_json,
     insert_parameters,
     names_of,
-    render,
     render_all,
 )
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
-
-NEEDS_SERVER = (
-    "change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite: set outbox.mode to relay"
-)
+from pragmatic_ddd_sqlalchemy.sql import Sql, render
 
 # Returned durations are rounded to the clock's milliseconds, because a difference of Julian days is
 # off by up to 40 microseconds.

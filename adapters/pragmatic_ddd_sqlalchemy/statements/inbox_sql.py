@@ -9,10 +9,10 @@ import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 
 from pragmatic_ddd.application.inbox.namespaces import PREFIX, check_namespace, stored_name
+from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import FRAGMENTS
 from pragmatic_ddd_sqlalchemy.connections.replication import shows_unreplicated_commits
-from pragmatic_ddd_sqlalchemy.dialects.mysql import FRAGMENTS
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, is_duplicate
 from pragmatic_ddd_sqlalchemy.rows import batches
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, is_duplicate
 
 _INSERT = """
 INSERT INTO {table} (subscriber, message_id, handled_at) VALUES (:subscriber, :message_id, {now})

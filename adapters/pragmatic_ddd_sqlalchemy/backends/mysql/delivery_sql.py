@@ -7,8 +7,8 @@ auto-increment column on MariaDB.
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from pragmatic_ddd_sqlalchemy.dialects.dialect import render
-from pragmatic_ddd_sqlalchemy.dialects.mysql import FRAGMENTS
+from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import FRAGMENTS
+from pragmatic_ddd_sqlalchemy.sql import render
 
 SUBSCRIPTION_COLUMNS = ("subscriber", "event_type", "delay_ms", "is_ordered", "depends_on")
 

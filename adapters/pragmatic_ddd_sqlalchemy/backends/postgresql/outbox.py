@@ -17,19 +17,18 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox_message import Reservation
-from pragmatic_ddd_sqlalchemy.dialects.dialect import (
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
     Inserted,
     Locked,
     Statements,
     claimable_on_insert,
     insert_parameters,
     names_of,
-    render,
     render_all,
     reservation_parameters,
 )
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import Row, batches
+from pragmatic_ddd_sqlalchemy.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 # Shared SQL fragments. A fragment may refer to the ones after it.

@@ -17,11 +17,11 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd.ports.outbox_message import Reservation
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Inserted, claimable_on_insert
 from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
-from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted, claimable_on_insert, render
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql, schema_of
 from pragmatic_ddd_sqlalchemy.errors import server_code
 from pragmatic_ddd_sqlalchemy.rows import as_json, batches, utc
+from pragmatic_ddd_sqlalchemy.sql import Sql, render, schema_of
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 _Aggregate = tuple[str, str]

@@ -17,18 +17,17 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox_message import Reservation
-from pragmatic_ddd_sqlalchemy.dialects.dialect import (
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
     Inserted,
     Locked,
     Statements,
     aggregates_json,
     names_of,
-    render,
     render_all,
 )
-from pragmatic_ddd_sqlalchemy.dialects.mysql_insert import MySqlInsert
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.backends.mysql.outbox_insert import MySqlInsert
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
+from pragmatic_ddd_sqlalchemy.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 # The locking statement returns at most 8 MiB of payloads. Larger ones are read afterwards, and

@@ -1,0 +1,1 @@
+"""What each back end implements, with one module for each subject."""
