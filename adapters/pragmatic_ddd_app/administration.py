@@ -19,9 +19,9 @@ from pragmatic_ddd_app.wiring.cdc import broker_problem, database_problem, is_in
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.resend_review import KnownConsumers, KnownInbox
+from pragmatic_ddd_sqlalchemy.tables import DDL
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 

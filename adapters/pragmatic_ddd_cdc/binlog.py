@@ -14,7 +14,7 @@ from pragmatic_ddd_cdc.stalls import KEEP_ALIVE
 from pragmatic_ddd_cdc.transaction_log import LogState, TableName, execute, write
 from pragmatic_ddd_cdc.transforms import regex_literal
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.errors import server_code
+from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 
 _DENIED = 1227

@@ -71,7 +71,7 @@ from pragmatic_ddd_cli.terminal import (
     print_remark,
     set_up_logging,
 )
-from pragmatic_ddd_sqlalchemy.errors import DDL, is_permission_error
+from pragmatic_ddd_sqlalchemy.errors import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
     DeliveryPage,
@@ -82,6 +82,7 @@ from pragmatic_ddd_sqlalchemy.operations.doctor.timer_checks import OVERDUE_AFTE
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
+from pragmatic_ddd_sqlalchemy.tables import DDL
 
 T = TypeVar("T")
 

@@ -30,9 +30,9 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_table,
     watermark_table,
 )
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite, is_in_memory
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
-from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
@@ -140,7 +140,9 @@ class Target:
 
         def run(engine: sa.Engine) -> T:
             with translated(), engine.begin() as connection:
-                take_write_lock(connection, None)  # the tables may not exist yet
+                transactions_of(connection.dialect).take_write_lock(
+                    connection, None
+                )  # the tables may not exist yet
                 return work(connection)
 
         with contextlib.closing(StorePool(self.operations.store.engine)) as pool:

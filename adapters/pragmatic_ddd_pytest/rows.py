@@ -25,9 +25,9 @@ from pragmatic_ddd.ports import (
     StoredMessage,
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, read_only
-from pragmatic_ddd_sqlalchemy.connections.engine import reads_only
+from pragmatic_ddd_sqlalchemy.backends.connection_options import reads_only
+from pragmatic_ddd_sqlalchemy.backends.sqlite.unprepared import is_unprepared
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
-from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import is_unprepared
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.event_loops import running_loop
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter

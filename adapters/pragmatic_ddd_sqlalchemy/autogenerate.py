@@ -24,7 +24,6 @@ from alembic.autogenerate.api import AutogenContext
 from alembic.operations import Operations, ops
 from sqlalchemy.dialects import mysql
 
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     GENERATED,
     GENERATED_KEYS,
@@ -33,6 +32,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     PARTIAL_INDEX,
     index_name,
 )
+from pragmatic_ddd_sqlalchemy.tables import DDL
 from pragmatic_ddd_sqlalchemy.versioned import OPTIONAL_DEFAULT
 
 # The logging configuration in alembic.ini disables all existing loggers but Alembic's.

@@ -16,11 +16,10 @@ from sqlalchemy.exc import NoSuchTableError
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.errors import OutboxSchemaError
-from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import server_problem
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.connections.engine import check_sync_engine, read_only
-from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
-from pragmatic_ddd_sqlalchemy.errors import DDL, translated
+from pragmatic_ddd_sqlalchemy.connections.limits import limits_of, server_problem
+from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     BLOCKING,
     DUE,
@@ -34,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.tables import (
     BURST_DDL,
+    DDL,
     DURABLE_DDL,
     RATE_LIMIT_DDL,
     READ_MODEL_DDL,

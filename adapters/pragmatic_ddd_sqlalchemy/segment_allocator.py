@@ -26,12 +26,13 @@ from pragmatic_ddd.errors import (
     UnknownIdSequenceError,
 )
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
+from pragmatic_ddd_sqlalchemy.backends.connection_options import set_isolation_level
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, as_sync_engine, refuse_unsafe
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
-from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
+from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset
 from pragmatic_ddd_sqlalchemy.connections.redirects import effective_engine, redirect_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
-from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
 from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.event_loops import can_await, running_loop, sleep
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH, id_segment_table
@@ -78,7 +79,7 @@ class SqlAlchemySegmentAllocator:
         refuse_unsafe(self.engine)
         enable_failover(self.engine)
         enable_safe_reset(self.engine)
-        if self.engine.dialect.name == "sqlite":
+        if not transactions_of(self.engine.dialect).has_concurrent_writers:
             self._writers = SqliteWriters.of(self.engine)
         if not self.engine.dialect.is_async:
             reset_in_child(self._reset_pool_after_fork)
@@ -217,7 +218,7 @@ class SqlAlchemySegmentAllocator:
             if self._writers is None:
                 set_isolation_level(connection, "READ COMMITTED")
             with connection.begin():
-                take_write_lock(connection, self.table)
+                transactions_of(connection.dialect).take_write_lock(connection, self.table)
                 return work(connection)
 
     def _describe(self, error: Exception) -> str:

@@ -19,7 +19,6 @@ from sqlalchemy.dialects import mysql
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     BLOCKING,
     DUE,
@@ -33,6 +32,8 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     index_name,
 )
 
+# Key in ``Table.info``: the name of the function that returns the table's DDL.
+DDL = "pragmatic_ddd.ddl"
 ARCHIVE_DDL = "outbox_archive_ddl"
 DURABLE_DDL = "durable_ddl"
 RATE_LIMIT_DDL = "rate_limit_ddl"

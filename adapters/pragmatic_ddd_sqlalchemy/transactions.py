@@ -1,6 +1,5 @@
 """Transactions on an engine: per-thread ones for the application, short ones for the store."""
 
-import logging
 import random
 import threading
 from collections.abc import Callable, Iterator
@@ -14,37 +13,39 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from pragmatic_ddd.application.deferral import DeferredError, is_deferrable
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect, server_problem
-from pragmatic_ddd_sqlalchemy.connections import mysql_sessions
-from pragmatic_ddd_sqlalchemy.connections.engine import (
+from pragmatic_ddd_sqlalchemy.backends.backend import Backend
+from pragmatic_ddd_sqlalchemy.backends.connection_options import (
     READ_ONLY,
+    reads_only,
+)
+from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import (
+    IFileLock,
+    IStoreSettings,
+    WriteAttemptedError,
+)
+from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.connections.engine import (
     check_engine,
     displayed_url,
     has_single_connection,
     is_autocommit,
-    reads_only,
 )
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
-from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
-from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, limits_of
-from pragmatic_ddd_sqlalchemy.connections.local_settings import relies_on_transactions
-from pragmatic_ddd_sqlalchemy.connections.mysql_sessions import MySqlSession
+from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset
+from pragmatic_ddd_sqlalchemy.connections.limits import (
+    check_character_set,
+    server_problem,
+)
 from pragmatic_ddd_sqlalchemy.connections.redirects import effective_engine
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
-from pragmatic_ddd_sqlalchemy.connections.sqlite_maintenance import (
-    WriteAttemptedError,
-    lock_if_free,
-    stopping_at_first_write,
-)
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
-from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
 from pragmatic_ddd_sqlalchemy.errors import (
     is_commit_outcome_unknown,
     is_conflict,
+    is_database_locked,
     is_read_only,
-    is_sqlite_locked,
-    server_code,
     translated,
     unknown_outcome,
 )
@@ -53,24 +54,13 @@ from pragmatic_ddd_sqlalchemy.event_loops import sleep
 T = TypeVar("T")
 _Begin = Callable[[sa.Connection], AbstractContextManager[object]]
 
-_logger = logging.getLogger(__name__)
 
 _MAX_ATTEMPTS = 8
 _BASE_BACKOFF_SECONDS = 0.002
-# These switch to autocommit on the client. pg8000 sends a statement as several requests, which a
-# pooler could pass to different server sessions outside a transaction.
-_AUTOCOMMIT_DRIVERS = ("psycopg", "psycopg2", "asyncpg")
-# asyncpg may look up a type between preparing and executing a statement. Outside a transaction, a
-# pooler can switch to another server session at that point.
-_UNKNOWN_PREPARED_STATEMENT = "26000"
 
 
 class _TransactionRequiredError(Exception):
     """The connection would run a statement with other settings without a transaction."""
-
-
-class _UnverifiedSessionError(Exception):
-    """The settings of a MySQL connection have not survived a checkout, or not yet."""
 
 
 @attrs.define
@@ -219,24 +209,23 @@ class StoreTransactions:
         default=attrs.Factory(lambda self: InterruptibleConnections(self.engine), takes_self=True),
         init=False,
     )
-    _requires_transactions: threading.Event = attrs.field(factory=threading.Event, init=False)
-    _has_checked_listeners: threading.Event = attrs.field(factory=threading.Event, init=False)
-    _can_keep_settings: bool = attrs.field(init=False)
+    backend: Backend = attrs.field(init=False)
+    _settings: IStoreSettings = attrs.field(init=False)
 
-    @_can_keep_settings.default
-    def _has_lasting_mysql_connections(self) -> bool:
-        """They must outlive a call, and never reach the application."""
-        return (
-            self.engine.dialect.driver in mysql_sessions.DRIVERS
-            and self.pool.is_separate
-            and isinstance(self.engine.pool, sa.QueuePool)
+    @backend.default
+    def _select_backend(self) -> Backend:
+        return backend_of(self.engine.dialect)
+
+    @_settings.default
+    def _make_settings(self) -> IStoreSettings:
+        connections = self.backend.connections
+        return connections.store_settings(
+            self.engine, self.table, has_own_pool=self.pool.is_separate
         )
 
     def __attrs_post_init__(self) -> None:
         enable_failover(self.engine)
         enable_safe_reset(self.engine)
-        if self._can_keep_settings:
-            mysql_sessions.skip_empty_endings(self.engine.dialect)
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work``, commit, and return its result.
@@ -247,8 +236,9 @@ class StoreTransactions:
             DeferredError: The work is deferrable, and the SQLite file is in use.
         """
         with translated(table=self.table):
-            if is_deferrable() and self._shares_file_lock:
-                return self._write_or_defer(work)
+            file_lock = self.backend.connections.file_lock
+            if file_lock and is_deferrable() and not has_single_connection(self.engine):
+                return self._write_or_defer(work, file_lock)
             for attempt in range(1, _MAX_ATTEMPTS):
                 try:
                     return self._once(work, is_write=True)
@@ -261,11 +251,7 @@ class StoreTransactions:
     @property
     def can_autocommit(self) -> bool:
         """Whether a statement behaves the same without BEGIN and COMMIT, as far as is known."""
-        return (
-            (self.engine.dialect.driver in _AUTOCOMMIT_DRIVERS or self._can_keep_settings)
-            and not self.engine.get_execution_options().get("postgresql_readonly")
-            and not self._requires_transactions.is_set()
-        )
+        return self._settings.can_autocommit
 
     def single(
         self,
@@ -285,11 +271,9 @@ class StoreTransactions:
         def autocommit(engine: sa.Engine) -> T:
             with self._connections.connect(engine) as connection:
                 self._check_server(connection)
-                session = self._prepare(connection)
-                if session is None:
-                    self._switch_to_autocommit(connection)
-                elif not session.is_reliable:
-                    raise _UnverifiedSessionError
+                self._prepare(connection)
+                if not self._settings.use_autocommit(connection):
+                    raise _TransactionRequiredError
                 check_character_set(connection)
                 result = work(connection)
                 connection.commit()  # sends nothing, but listeners must not see a rollback
@@ -299,14 +283,11 @@ class StoreTransactions:
             with translated(table=self.table):
                 try:
                     return self.pool.run(autocommit)
-                except _UnverifiedSessionError:
-                    pass  # only for this call
                 except _TransactionRequiredError:
-                    self._requires_transactions.set()
+                    pass
                 except DBAPIError as error:
-                    if server_code(error) == _UNKNOWN_PREPARED_STATEMENT:
-                        self._requires_transactions.set()
-                    elif not is_conflict(error) and not is_read_only(error):
+                    needs_transaction = self._settings.needs_transaction(error)
+                    if not (needs_transaction or is_conflict(error) or is_read_only(error)):
                         raise
         return otherwise(work)
 
@@ -321,19 +302,21 @@ class StoreTransactions:
         with translated(table=self.table):
             return self._once(work, is_write=False)
 
-    @property
-    def _shares_file_lock(self) -> bool:
-        return not (self.dialect.has_concurrent_writers or has_single_connection(self.engine))
+    def read_latest(self, work: Callable[[sa.Connection], T]) -> T:
+        """Run one read-only statement in one round trip, unless that might reach a replica."""
+        if self._settings.autocommit_may_lag:
+            return self.read(work)
+        return self.single(work, otherwise=self.read)
 
-    def _write_or_defer(self, work: Callable[[sa.Connection], T]) -> T:
-        """Run maintenance on SQLite; see ``connections.sqlite_maintenance``."""
+    def _write_or_defer(self, work: Callable[[sa.Connection], T], file_lock: IFileLock) -> T:
+        """Read until there is something to write, and then lock only a free database."""
 
         def unlocked(connection: sa.Connection) -> T:
-            with stopping_at_first_write(connection):
+            with file_lock.stopping_at_first_write(connection):
                 return work(connection)
 
         def locked(connection: sa.Connection) -> T:
-            lock_if_free(connection)
+            file_lock.lock_if_free(connection)
             return work(connection)
 
         try:
@@ -341,7 +324,7 @@ class StoreTransactions:
                 return self._once(unlocked, is_write=False)
             return self._once(locked, is_write=False)  # a write would begin by waiting for the lock
         except DBAPIError as error:
-            if not is_sqlite_locked(error):
+            if not is_database_locked(error):
                 raise
             raise DeferredError(
                 "other transactions keep the SQLite database locked: end them sooner, or let "
@@ -352,67 +335,23 @@ class StoreTransactions:
         def transaction(engine: sa.Engine) -> T:
             with self._connections.connect(engine) as connection:
                 self._check_server(connection)
-                session = self._prepare(connection)
+                self._prepare(connection)
                 if not is_write:
                     connection.execution_options(**READ_ONLY)
-                if self.dialect.isolation_level is not None:
-                    set_isolation_level(connection, self.dialect.isolation_level)
+                self._settings.set_isolation(connection)
                 with self.begin_write(connection) if is_write else connection.begin():
                     check_character_set(connection)
                     if not reads_only(connection):
-                        take_write_lock(connection, self.table)
-                    self._open(connection, session, is_write=is_write)
+                        self.backend.transactions.take_write_lock(connection, self.table)
+                    self._settings.open(connection, is_write=is_write)
                     return work(connection)
 
         return self.pool.run(transaction)
 
-    def _prepare(self, connection: sa.Connection) -> MySqlSession | None:
-        """Check a connection that was just checked out, and return its lasting settings, if any."""
-        session = mysql_sessions.session_of(connection) if self._can_keep_settings else None
-        if session is not None:
-            mysql_sessions.verify(connection, session)
-        else:
+    def _prepare(self, connection: sa.Connection) -> None:
+        if not self._settings.is_set_up(connection):
             self._check_not_autocommit(connection)
-            if not self._can_keep_settings or self._requires_transactions.is_set():
-                return None
-            session = mysql_sessions.set_up(connection)
-        session.note_call()
-        if session.is_reliable is False and not self._requires_transactions.is_set():
-            self._requires_transactions.set()
-            _logger.info(
-                "a listener, an execution option or a proxy changes the session settings of %s, "
-                "so the store repeats them in each transaction",
-                displayed_url(self.engine),
-            )
-        return session
-
-    def _open(
-        self, connection: sa.Connection, session: MySqlSession | None, *, is_write: bool
-    ) -> None:
-        """Send the first statements of a transaction.
-
-        A read needs one too: in autocommit, a proxy such as MaxScale would send it to a replica.
-        """
-        if session is not None:
-            session.has_begun = True
-        if is_write and (session is None or not session.is_reliable):
-            for statement in self.dialect.opening:
-                statement.execute(connection)
-        elif session is not None:
-            connection.exec_driver_sql("START TRANSACTION")
-
-    def _switch_to_autocommit(self, connection: sa.Connection) -> None:
-        """Do so on PostgreSQL, until the connection returns to its pool."""
-        if connection.dialect.driver not in _AUTOCOMMIT_DRIVERS:
-            raise _TransactionRequiredError
-        if self._has_checked_listeners.is_set():
-            set_isolation_level(connection, "AUTOCOMMIT")
-        elif relies_on_transactions(connection, self.table):
-            raise _TransactionRequiredError
-        else:
-            self._has_checked_listeners.set()
-        if limits_of(connection).autocommit_isolation != self.dialect.isolation_level:
-            raise _TransactionRequiredError
+        self._settings.prepare(connection)
 
     def _check_server(self, connection: sa.Connection) -> None:
         if problem := server_problem(self.dialect, connection):

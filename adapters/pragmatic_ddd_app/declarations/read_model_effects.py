@@ -6,9 +6,9 @@ from contextvars import ContextVar
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.read_models.emptying import LISTING_ADVICE
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
+from pragmatic_ddd_sqlalchemy.tables import DDL
 
 # The tables of the read model whose handler is running, if any.
 current_tables: ContextVar[Sequence[sa.Table]] = ContextVar("read_model_tables", default=())

@@ -56,7 +56,6 @@ from pragmatic_ddd_app.wiring.unknown_settings import KeyRecorder, unknown_setti
 from pragmatic_ddd_local import LocalEventManagerConfig
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations.doctor import delivery_checks, row_checks, timer_checks
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import (
     CHECKS,
@@ -69,6 +68,7 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.read_models.history import read_history, unknown_events_problem
 from pragmatic_ddd_sqlalchemy.read_models.review import long_transactions
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import roots_in, unmapped_aggregate_fields
+from pragmatic_ddd_sqlalchemy.tables import DDL
 
 _MIB = 1024 * 1024
 _MAX_COUNTED_LETTERS = 100

@@ -16,8 +16,8 @@ from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_app.handlers.stages import values_of
 from pragmatic_ddd_app.injection import Source
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
-from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.joined_unit_of_work import JoinedUnitOfWork
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
@@ -34,7 +34,7 @@ def new_transaction(work: SqlAlchemyUnitOfWork, outbox: sa.Table) -> Iterator[No
             connections.append(connection)
             watch_errors(connection.dialect)
             # On SQLite, a transaction that has already read cannot wait for the lock.
-            take_write_lock(connection, outbox)
+            transactions_of(connection.dialect).take_write_lock(connection, outbox)
 
     work.session.expire_on_commit = False
     sa.event.listen(work.session, "after_begin", prepare)
@@ -51,7 +51,9 @@ def new_transaction(work: SqlAlchemyUnitOfWork, outbox: sa.Table) -> Iterator[No
 def joined_transaction(session: Session, outbox: sa.Table) -> Iterator[SqlAlchemyUnitOfWork]:
     """Yield a unit of work in a savepoint, which is released unless the block fails."""
     with translated():  # a handler without a delivery or an inbox has not locked SQLite yet
-        take_write_lock(session.connection(bind_arguments={"clause": sa.update(outbox)}), None)
+        transactions_of(session.dialect).take_write_lock(
+            session.connection(bind_arguments={"clause": sa.update(outbox)}), None
+        )
     stack = cast("FrameStack", cast("OutboxSession", session).outbox_work.stack)  # it has begun
     with JoinedUnitOfWork(session) as work, _separate_operations(session, stack):
         try:

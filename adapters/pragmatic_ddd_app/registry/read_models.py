@@ -13,10 +13,10 @@ from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.handlers.table_ownership import shared_tables
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.durable.tables import read_model_table
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.emptying import FOREIGN_KEY_FIX
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
+from pragmatic_ddd_sqlalchemy.tables import DDL
 
 
 def checked_tables(name: str, given: object) -> tuple[sa.Table, ...]:

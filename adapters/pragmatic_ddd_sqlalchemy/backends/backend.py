@@ -4,10 +4,16 @@ from collections.abc import Callable
 
 import attrs
 import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import CdcSql
+from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IConnections
+from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
+from pragmatic_ddd_sqlalchemy.backends.interfaces.rollbacks import IRollbackRules
+from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import ISyntax
+from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import ITransactionRules
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -19,9 +25,19 @@ class Backend:
         syntax: The pieces from which shared statements are built.
         outbox: Returns the statements for an outbox table.
         cdc: Returns those for change data capture. ``None`` if no connector reads this database.
+        causes_of: Classifies an error. It knows no cause for an error of another database.
+        connections: The limits, settings and idle timeouts of connections.
+        server: Finds and ends sessions. ``None`` if the database runs inside the process.
+        transactions: How it locks, commits and isolates transactions.
+        rollbacks: How to notice that it has rolled back a transaction.
     """
 
     names: tuple[str, ...]
     syntax: ISyntax
     outbox: Callable[[sa.Table, sa.Dialect], IOutboxDialect]
     cdc: Callable[[sa.Table, sa.Dialect], CdcSql] | None
+    causes_of: Callable[[DBAPIError], Cause]
+    connections: IConnections
+    server: IServer | None
+    transactions: ITransactionRules
+    rollbacks: IRollbackRules

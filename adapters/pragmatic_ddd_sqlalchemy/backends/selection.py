@@ -5,7 +5,10 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
+from pragmatic_ddd_sqlalchemy.backends.interfaces.rollbacks import IRollbackRules
+from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import SelectT
+from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import ITransactionRules
 from pragmatic_ddd_sqlalchemy.backends.mysql.backend import MYSQL
 from pragmatic_ddd_sqlalchemy.backends.postgresql.backend import POSTGRESQL
 from pragmatic_ddd_sqlalchemy.backends.sqlite.backend import SQLITE
@@ -13,6 +16,18 @@ from pragmatic_ddd_sqlalchemy.backends.sqlite.backend import SQLITE
 BACKENDS = (POSTGRESQL, MYSQL, SQLITE)
 
 _BY_NAME = {name: backend for backend in BACKENDS for name in backend.names}
+
+
+class _StandardRules(ITransactionRules, IRollbackRules):
+    """For an unsupported database, which the application's other sessions may use."""
+
+
+_STANDARD_RULES = _StandardRules()
+
+
+def find_backend(dialect_name: str) -> Backend | None:
+    """Return the back end for a dialect's name, or ``None`` if the database is not supported."""
+    return _BY_NAME.get(dialect_name)
 
 
 def backend_of(dialect: sa.Dialect) -> Backend:
@@ -27,6 +42,30 @@ def backend_of(dialect: sa.Dialect) -> Backend:
             [f"unsupported database {dialect.name!r}: expected one of {', '.join(_BY_NAME)}"]
         )
     return backend
+
+
+def transactions_of(dialect: sa.Dialect) -> ITransactionRules:
+    """Return the transaction rules of any database."""
+    backend = _BY_NAME.get(dialect.name)
+    return _STANDARD_RULES if backend is None else backend.transactions
+
+
+def rollbacks_of(dialect: sa.Dialect) -> IRollbackRules:
+    """Return the rollback rules of any database."""
+    backend = _BY_NAME.get(dialect.name)
+    return _STANDARD_RULES if backend is None else backend.rollbacks
+
+
+def server_of(dialect: sa.Dialect) -> IServer | None:
+    """Return the server of a supported database that has one."""
+    backend = _BY_NAME.get(dialect.name)
+    return None if backend is None else backend.server
+
+
+def is_embedded(dialect: sa.Dialect) -> bool:
+    """Return whether the database is known to run inside the process."""
+    backend = _BY_NAME.get(dialect.name)
+    return backend is not None and backend.server is None
 
 
 def outbox_dialect(table: sa.Table, dialect: sa.Dialect) -> IOutboxDialect:

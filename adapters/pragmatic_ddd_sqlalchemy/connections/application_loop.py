@@ -23,6 +23,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_sqlalchemy.backends.selection import is_embedded
 from pragmatic_ddd_sqlalchemy.event_loops import can_await, running_loop
 
 # The messages of asyncio, aiohttp and the Cloud SQL connector.
@@ -103,7 +104,7 @@ def application_loop_of(engine: sa.Engine) -> ApplicationLoop:
     dialect = engine.dialect
     if dialect not in _by_dialect:
         # aiosqlite runs each connection in a thread, so it works from any loop.
-        _by_dialect.setdefault(dialect, ApplicationLoop(has_no_creator=dialect.name == "sqlite"))
+        _by_dialect.setdefault(dialect, ApplicationLoop(has_no_creator=is_embedded(dialect)))
     return _by_dialect[dialect]
 
 

@@ -7,37 +7,43 @@ wait. A session that only reads should declare it::
 
     with Session(read_only(engine)) as session: ...
 
-``unprepared_sqlite`` is the alternative for an existing application. Other databases need no
-set-up.
+``backends.sqlite.unprepared`` is the alternative for an existing application. Other databases need
+no set-up.
 """
 
 import asyncio
-import contextlib
 import datetime as dt
-import logging
-import sqlite3
 import threading
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, Self, TypeAlias, TypeVar, cast, runtime_checkable
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
-from sqlalchemy.engine.interfaces import DBAPIConnection, DBAPICursor
+from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, StaticPool
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactSqliteCompiler
-from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
-from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import (
-    commits_each_statement,
+from pragmatic_ddd_sqlalchemy.backends.connection_options import (
+    READ_ONLY,
+    chosen_isolation_level,
+    reads_only,
+)
+from pragmatic_ddd_sqlalchemy.backends.selection import find_backend, is_embedded, transactions_of
+from pragmatic_ddd_sqlalchemy.backends.sqlite.preparation import (
+    begin,
+    prepare_connection,
+    release_locks,
+)
+from pragmatic_ddd_sqlalchemy.backends.sqlite.unprepared import (
     is_unprepared,
     mark_prepared,
     mark_unprepared,
 )
+from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactSqliteCompiler
+from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
 from pragmatic_ddd_sqlalchemy.event_loops import can_await, running_loop
 
 if TYPE_CHECKING:
@@ -49,10 +55,6 @@ else:
     # it. A container cannot resolve a union, and importing AsyncEngine requires greenlet.
     AnyEngine = sa.Engine
 
-_logger = logging.getLogger(__name__)
-
-_READ_ONLY_OPTION = "sqlite_read_only"
-READ_ONLY = {_READ_ONLY_OPTION: True}
 
 _BUSY_TIMEOUT = dt.timedelta(seconds=30)
 _ENGINE_ADVICE = "pass the result of create_engine()"
@@ -62,7 +64,6 @@ SINGLE_CONNECTION_POOLS = (sa.StaticPool, sa.AssertionPool)
 
 _PREPARED = "pragmatic_ddd.prepared"
 
-_FAMILY = {"mariadb": "mysql"}
 
 _WRITERS_OPTION = "pragmatic_ddd_sqlite_writers"
 
@@ -136,20 +137,11 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     if engine.dialect.name != "sqlite" or _is_prepared(engine):
         return engine
     in_memory = is_in_memory(engine)
-    milliseconds = int(busy_timeout / dt.timedelta(milliseconds=1))
 
     def prepare(connection: DBAPIConnection, entry: ConnectionPoolEntry, *_: object) -> None:
         if entry.info.get(_PREPARED):
             return
-        # Turn off the driver's implicit BEGIN. ``_begin`` starts transactions instead.
-        connection.isolation_level = None
-        with contextlib.closing(connection.cursor()) as cursor:
-            cursor.execute(f"PRAGMA busy_timeout = {milliseconds}")
-            was_wal = _first_value(cursor, "PRAGMA journal_mode") == "wal"
-            _enable_wal(cursor, busy_timeout)
-            if not was_wal:
-                _warn_of_switch(cursor, engine.url)
-            cursor.execute("PRAGMA synchronous = FULL")
+        prepare_connection(connection, engine.url, busy_timeout)
         entry.info[_PREPARED] = True
 
     if not is_unprepared(engine.dialect):
@@ -158,7 +150,7 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     # Without the driver's BEGIN, SQLAlchemy would take every transaction for autocommit.
     engine.dialect.skip_autocommit_rollback = False
     sa.event.listen(engine, "connect", prepare)
-    sa.event.listen(engine, "begin", _begin)
+    sa.event.listen(engine, "begin", begin)
     if in_memory or engine.dialect.is_async:  # open connections cannot be closed here
         sa.event.listen(engine, "checkout", prepare)
     else:
@@ -193,11 +185,6 @@ def read_only(engine: E) -> E:
     if not isinstance(engine, _AnyEngine):
         raise _not_an_engine(engine, _ENGINE_ADVICE)
     return engine.execution_options(**READ_ONLY)  # type: ignore[return-value]  # same type
-
-
-def reads_only(connection: sa.Connection) -> bool:
-    """Return whether the connection comes from ``read_only(engine)``."""
-    return bool(connection.get_execution_options().get(_READ_ONLY_OPTION, False))
 
 
 def is_safe(engine: sa.Engine) -> bool:
@@ -249,7 +236,7 @@ def check_engine(engine: sa.Engine, *, allow_async: bool = False) -> None:
             f"{displayed_url(engine)} is in AUTOCOMMIT, so aggregates and their events would not "
             "be stored atomically: use an engine with transactions"
         )
-    if engine.get_execution_options().get(_READ_ONLY_OPTION):
+    if reads_only(engine):
         raise _configuration_error(
             f"{displayed_url(engine)} is marked as read-only: pass the engine without read_only()"
         )
@@ -333,31 +320,27 @@ def check_same_database(engine: sa.Engine, store_engine: sa.Engine) -> None:
 
 def is_autocommit(connection: sa.Connection) -> bool:
     """Return whether SQLAlchemy or the driver has put the connection in AUTOCOMMIT."""
-    return chosen_isolation_level(connection) == "AUTOCOMMIT" or _driver_commits(connection)
-
-
-def chosen_isolation_level(connection: sa.Connection) -> str | None:
-    """Return the level that was given to the connection or its engine, if any."""
-    level: str | None = connection.get_execution_options().get("isolation_level")
-    if level is None:
-        # Set by create_engine(isolation_level=…); SQLAlchemy has no public name for it.
-        level = getattr(connection.dialect, "_on_connect_isolation_level", None)
-    return level
+    if chosen_isolation_level(connection) == "AUTOCOMMIT":
+        return True
+    return transactions_of(connection.dialect).driver_commits(connection)
 
 
 def displayed_url(engine: sa.Engine) -> str:
     """Format an engine's URL for a message. SQLAlchemy does not hide a password in the options."""
-    return str(engine.url if engine.dialect.name == "sqlite" else engine.url.set(query={}))
+    return str(engine.url if is_embedded(engine.dialect) else engine.url.set(query={}))
 
 
 def database_of(url: sa.URL) -> tuple[str, object]:
     """Return the backend and database of a URL, independently of driver and host."""
-    backend = url.get_backend_name()
-    if backend != "sqlite":
-        return _FAMILY.get(backend, backend), url.database
+    backend = find_backend(url.get_backend_name())
+    if backend is None:
+        return url.get_backend_name(), url.database
+    name = backend.names[0]
+    if backend.server is not None:
+        return name, url.database
     if not url.database or ":memory:" in url.database:
-        return backend, object()  # each engine has a separate in-memory database
-    return backend, Path(url.database).resolve()
+        return name, object()  # each engine has a separate in-memory database
+    return name, Path(url.database).resolve()
 
 
 @attrs.define(eq=False)
@@ -436,82 +419,13 @@ def _default_isolation_level(engine: sa.Engine) -> object:
 
 def _is_prepared(engine: sa.Engine) -> bool:
     targets = engine, root_engine(engine)
-    return any(sa.event.contains(target, "begin", _begin) for target in targets)
+    return any(sa.event.contains(target, "begin", begin) for target in targets)
 
 
 def _add_safeguards(engine: sa.Engine) -> None:
     """Set up what a SQLite engine needs whether or not it is prepared."""
     if engine.dialect.statement_compiler is SQLiteCompiler:
         engine.dialect.statement_compiler = ExactSqliteCompiler
-    sa.event.listen(engine, "invalidate", _release_locks)
+    sa.event.listen(engine, "invalidate", release_locks)
     if not is_in_memory(engine):
         fork_gate().hold_while_in_use(engine)
-
-
-def _first_value(cursor: DBAPICursor, query: str) -> object:
-    cursor.execute(query)
-    return cursor.fetchall()[0][0]
-
-
-def _warn_of_switch(cursor: DBAPICursor, url: sa.URL) -> None:
-    """Warn if an existing database is now in WAL mode, because its backups may be file copies."""
-    if _first_value(cursor, "PRAGMA journal_mode") != "wal":
-        return  # it is in memory, or its file system does not support WAL
-    if _first_value(cursor, "SELECT count(*) FROM sqlite_master WHERE type = 'table'"):
-        _logger.warning(
-            "switched the SQLite database %s to WAL mode, so a copy of that file alone lacks "
-            "recent commits: back it up with VACUUM INTO. To undo the switch, pass "
-            "Application(prepare_sqlite=False) and run PRAGMA journal_mode = DELETE once",
-            url.database,
-        )
-
-
-def _enable_wal(cursor: DBAPICursor, timeout: dt.timedelta) -> None:
-    """Switch to WAL mode. SQLite ignores its busy timeout if another writer prevents that."""
-    deadline = time.monotonic() + timeout.total_seconds()
-    while True:
-        try:
-            cursor.execute("PRAGMA journal_mode = WAL")
-        except sqlite3.OperationalError as error:
-            if "database is locked" not in str(error) or time.monotonic() >= deadline:
-                raise
-            cursor.execute("BEGIN IMMEDIATE")  # waits for the writer, without blocking a loop
-            cursor.execute("ROLLBACK")
-        else:
-            return
-
-
-def _release_locks(connection: DBAPIConnection, *_: object) -> None:
-    """Roll back before a connection is closed after Ctrl-C or ``sys.exit()`` in a statement.
-
-    The traceback still refers to the statement, which would keep the closed connection alive and
-    the file locked.
-    """
-    with contextlib.suppress(sqlite3.Error):
-        connection.rollback()
-
-
-def _begin(connection: sa.Connection) -> None:
-    try:
-        connection.exec_driver_sql("BEGIN" if reads_only(connection) else "BEGIN IMMEDIATE")
-    except sa.exc.OperationalError as error:
-        if "database is locked" in str(error.orig):
-            error.add_detail(
-                "another transaction holds SQLite's write lock, even if it only reads: close its "
-                "session sooner, bind it to read_only(engine), or pass "
-                "Application(prepare_sqlite=False), so that reading takes no lock"
-            )
-        raise
-
-
-def _driver_commits(connection: sa.Connection) -> bool:
-    """Detect autocommit set on the driver, as by ``connect_args={"autocommit": True}``."""
-    if connection.dialect.name == "sqlite":
-        # make_sqlite_safe sets it deliberately and issues BEGIN itself.
-        return commits_each_statement(connection)
-    pooled = connection.connection
-    # In MySQL drivers ``autocommit`` is a setter, and older async adapters hide the getter.
-    get_autocommit = getattr(pooled.driver_connection, "get_autocommit", None)
-    if callable(get_autocommit):
-        return bool(get_autocommit())
-    return getattr(pooled.dbapi_connection, "autocommit", False) is True

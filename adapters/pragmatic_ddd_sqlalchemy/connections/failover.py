@@ -15,24 +15,13 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
+from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.errors import (
-    PACKET_TOO_LARGE,
-    is_read_only,
-    server_code,
+    causes_of,
 )
 
 _CHECKED = "pragmatic_ddd.read_only_errors"
-_MYSQL_PROBE = (
-    "SHOW VARIABLES WHERE Variable_name IN "
-    "('read_only', 'innodb_read_only', 'tx_read_only', 'transaction_read_only')"
-)
-_PROBES = {
-    "postgresql": "SHOW transaction_read_only",
-    "mysql": _MYSQL_PROBE,
-    "mariadb": _MYSQL_PROBE,
-    # SQLite cannot report that a file was opened read-only, so files are always reopened.
-    "sqlite": "PRAGMA database_list",
-}
 _WRITABLE_VALUES = frozenset(
     {"off", "OFF", ""}
 )  # the last is the file name of an in-memory database
@@ -45,7 +34,9 @@ def enable_failover(engine: sa.Engine) -> None:
     if engine.dialect in _watched:
         return
     _watched.add(engine.dialect)
-    check = _ReadOnlyCheck(_PROBES.get(engine.dialect.name), engine.dialect.loaded_dbapi.Error)
+    backend = find_backend(engine.dialect.name)
+    probe = None if backend is None else backend.connections.read_only_probe
+    check = _ReadOnlyCheck(probe, engine.dialect.loaded_dbapi.Error)
     sa.event.listen(engine, "handle_error", check.on_error)
     sa.event.listen(engine, "connect", check.on_connect)
     sa.event.listen(engine, "checkout", check.on_checkout)
@@ -60,10 +51,10 @@ class _ReadOnlyCheck:
     errors: int = 0
 
     def on_error(self, context: ExceptionContext) -> None:
-        error = context.sqlalchemy_exception
-        if is_read_only(error):
+        causes = causes_of(context.sqlalchemy_exception)
+        if Cause.READ_ONLY in causes:
             self.errors += 1
-        elif server_code(error) == PACKET_TOO_LARGE:
+        elif Cause.PACKET_TOO_LARGE in causes:
             context.is_disconnect = True
             context.invalidate_pool_on_disconnect = False
 

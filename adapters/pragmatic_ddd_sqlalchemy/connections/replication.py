@@ -14,11 +14,6 @@ from typing import Any
 import sqlalchemy as sa
 
 
-def shows_unreplicated_commits(dialect: sa.Dialect) -> bool:
-    """Return whether a visible row may be missing on a synchronous standby."""
-    return dialect.name == "postgresql"
-
-
 def replication_barrier(query: "sa.Select[*tuple[Any, ...]]") -> "sa.Select[*tuple[Any, ...]]":
     """Return a query that writes to the WAL by locking one of the rows that ``query`` finds.
 

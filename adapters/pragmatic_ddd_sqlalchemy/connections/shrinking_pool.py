@@ -22,7 +22,8 @@ from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.util import await_only
 
-from pragmatic_ddd_sqlalchemy.connections.mysql_sessions import DRIVERS, is_expiring
+from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IConnections
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, with_new_pool
 from pragmatic_ddd_sqlalchemy.event_loops import sleep
 
@@ -37,6 +38,7 @@ _TURN_CHECKS = 50
 @attrs.define(eq=False)
 class _EngineCopy:
     engine: sa.Engine
+    connections: IConnections
     entries: WeakSet[ConnectionPoolEntry] = attrs.Factory(WeakSet)
     borrowers: int = 0
     borrowed_at: float = 0.0
@@ -45,12 +47,13 @@ class _EngineCopy:
     def is_spare(self, unused_since: float) -> bool:
         pool = self.engine.pool
         has_several = isinstance(pool, sa.QueuePool) and pool.checkedin() > 1
-        is_unused = self.returned_at <= unused_since or any(map(is_expiring, self.entries))
+        expiring = self.connections.expiring(self.entries)
+        is_unused = self.returned_at <= unused_since or any(expiring)
         return not self.borrowers and (has_several or is_unused)
 
     def replace_expiring(self) -> None:
         """Have the pool reconnect before it pings such a connection or passes it to a listener."""
-        for entry in filter(is_expiring, self.entries):
+        for entry in self.connections.expiring(self.entries):
             entry.invalidate(soft=True)
 
 
@@ -128,8 +131,7 @@ class ShrinkingPool:
                     copy = self._free_copy() or self._add_copy()
                     copy.borrowers += 1
                     copy.borrowed_at = time.monotonic()
-                    if self._engine.dialect.driver in DRIVERS:
-                        copy.replace_expiring()
+                    copy.replace_expiring()
                     return copy
             checks_left -= 1
             sleep(_TURN_SECONDS / _TURN_CHECKS)
@@ -147,7 +149,9 @@ class ShrinkingPool:
         return next((copy for copy in self._copies if must_share or not copy.borrowers), None)
 
     def _add_copy(self) -> _EngineCopy:
-        copy = _EngineCopy(with_new_pool(self._engine))
+        copy = _EngineCopy(
+            with_new_pool(self._engine), backend_of(self._engine.dialect).connections
+        )
         sa.event.listen(
             copy.engine.pool, "connect", functools.partial(self._on_connect, copy.entries)
         )

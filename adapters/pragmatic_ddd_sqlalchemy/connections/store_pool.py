@@ -27,7 +27,7 @@ from sqlalchemy.util import greenlet_spawn
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.threads import IDLE_SECONDS, WakeUp, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
-from pragmatic_ddd_sqlalchemy.connections import mysql_sessions
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, is_embedded
 from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     application_loop_of,
     callback_loop,
@@ -44,8 +44,6 @@ T = TypeVar("T")
 _logger = logging.getLogger(__name__)
 
 _CHECKS_PER_IDLE_PERIOD = 6
-# Often enough to close a connection before its wait_timeout, which MariaDB would log as an abort.
-_MYSQL_CHECK_SECONDS = 1.0
 _JOIN_SECONDS = 5.0
 
 
@@ -76,7 +74,7 @@ class StorePool:
 
     def __attrs_post_init__(self) -> None:
         dialect = self.engine.dialect
-        is_wanted = dialect.is_async or (self.is_separate and dialect.name != "sqlite")
+        is_wanted = dialect.is_async or (self.is_separate and not is_embedded(dialect))
         self.is_separate = is_wanted and not has_single_connection(self.engine)
         reset_in_child(self._reset_after_fork)
 
@@ -162,9 +160,9 @@ class StorePool:
                 self._stop_cleaner = WakeUp()
                 # Weak, so that a store that is never closed can still be garbage collected.
                 step = weakref.WeakMethod(self._close_spare)
-                seconds = IDLE_SECONDS / _CHECKS_PER_IDLE_PERIOD
-                if self.engine.dialect.driver in mysql_sessions.DRIVERS:
-                    seconds = min(seconds, _MYSQL_CHECK_SECONDS)
+                dialect = self.engine.dialect
+                expiry = backend_of(dialect).connections.expiry_check_seconds(dialect)
+                seconds = min(IDLE_SECONDS / _CHECKS_PER_IDLE_PERIOD, expiry)
                 clean = functools.partial(_repeat, step, self._stop_cleaner, seconds)
                 self._cleaner = start_thread("outbox-pool-cleaner", clean)
 

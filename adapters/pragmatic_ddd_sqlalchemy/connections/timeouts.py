@@ -6,8 +6,7 @@ locks, so that server session is terminated over another connection.
 
 An async driver does not expose its socket, so its task is cancelled instead.
 
-The hooks on the engine limit only a ``Checkout``, never the application's own statements. If the
-URL lists several hosts, every new connection gets a default timeout for each of them.
+The hooks on the engine limit only a ``Checkout``, never the application's own statements.
 """
 
 import asyncio
@@ -15,7 +14,6 @@ import contextlib
 import enum
 import functools
 import logging
-import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -30,76 +28,21 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
 from pragmatic_ddd.ports.outbox import current_store_call
+from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer, optional_statements
+from pragmatic_ddd_sqlalchemy.backends.selection import server_of
 from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     ApplicationLoop,
     application_loop_of,
     on_application_loop,
 )
-from pragmatic_ddd_sqlalchemy.connections.hosts import connect_asyncpg, host_count
 from pragmatic_ddd_sqlalchemy.connections.pools import with_new_pool
-from pragmatic_ddd_sqlalchemy.connections.process_list import query_sessions
-from pragmatic_ddd_sqlalchemy.errors import server_code
 
 _logger = logging.getLogger(__name__)
 
-_MYSQL_UNKNOWN_THREAD = 1094
 _CANCEL_AGAIN_SECONDS = 0.5
-_SECONDS_PER_HOST = 10
 _SESSION_KEY = "pragmatic_ddd.server_session"
 _LOST = "whose connection was lost"
 _HOOKED = "_pragmatic_ddd_interruptible"
-
-# After SET ROLE, PostgreSQL hides even the user's own sessions. This returns the previous role,
-# which the end of the transaction restores. OFFSET makes the server read it before the change.
-_POSTGRESQL_LOGIN_ROLE = sa.text(
-    "SELECT previous, set_config('role', 'none', true)"
-    " FROM (SELECT current_setting('role') AS previous OFFSET 0) AS setting"
-)
-_POSTGRESQL_SET_ROLE = sa.text("SELECT set_config('role', :role, true)")
-# A session's id may be reused after a restart or a failover; together with this marker it is not.
-_POSTGRESQL_MARKER = (
-    "SELECT CAST(EXTRACT(EPOCH FROM backend_start) AS text) FROM pg_stat_get_activity({id:d})"
-    " WHERE {condition}"
-)
-_MYSQL_MARKER = (
-    "SELECT CONCAT(host, ' ', @@hostname, ' ', @@port) FROM information_schema.processlist"
-    " WHERE id = {id:d} AND INSTR(host, ':') > 0 AND {condition}"
-)
-# KILL ends MariaDB's wait for a semi-synchronous replica. A retry would then find rows that only
-# the primary has, and acknowledge their events. A commit releases its locks by itself.
-# A statement in autocommit is recognized by its state.
-_MYSQL_IS_NOT_COMMITTING = (
-    "NOT (UPPER(LEFT(info, 6)) <=> 'COMMIT' OR COALESCE(state, '') RLIKE 'semi-sync|[Cc]ommit')"
-)
-_POSTGRESQL_WAITS_FOR_STANDBY = "wait_event = 'SyncRep'"
-# Whether a session is executing a statement. Without an id: whether any session of this user has
-# been executing one for a while.
-_POSTGRESQL_BUSY = sa.text("""
-SELECT 1 FROM pg_stat_activity
-WHERE state IN ('active', 'disabled') AND wait_event_type IS DISTINCT FROM 'Client'
-AND COALESCE(pid = CAST(:id AS integer), usename = session_user AND backend_type = 'client backend'
-    AND query_start < now() - interval '1 second')
-""")
-_MYSQL_BUSY = sa.text("""
-SELECT 1 FROM information_schema.processlist WHERE command IN ('Query', 'Execute')
-AND COALESCE(id = :id, user = SUBSTRING_INDEX(USER(), '@', 1) AND time > 1)
-""")
-# Whether the session may be on another server: this one is a replica, or one of several primaries.
-_POSTGRESQL_HAS_PEER = sa.text("SELECT 1 WHERE pg_is_in_recovery()")
-_MYSQL_HAS_PEER = sa.text("""
-SHOW GLOBAL VARIABLES WHERE Value = 'ON' AND Variable_name IN ('read_only', 'innodb_read_only',
-    'wsrep_on', 'group_replication_enforce_update_everywhere_checks')
-""")
-# A shared advisory lock marks a transaction, and its second key is the limit in seconds.
-_LIMITED = 0x70646464
-_POSTGRESQL_TERMINATE_SUSPENDED = sa.text("""
-SELECT pid, pg_terminate_backend(pid) FROM pg_stat_activity AS a
-WHERE datname = current_database() AND usename = session_user AND state = 'active'
-AND wait_event_type = 'Client' AND clock_timestamp() - state_change > (
-    SELECT CAST(max(objid) AS bigint) * interval '1 second' FROM pg_locks AS l
-    WHERE l.pid = a.pid AND locktype = 'advisory' AND objsubid = 2
-    AND CAST(classid AS bigint) = :marker)
-""").bindparams(marker=_LIMITED)
 
 
 class SessionState(enum.Enum):
@@ -218,7 +161,7 @@ class InterruptibleConnections:
         Args:
             engine: The store's engine, or its copy with a separate pool.
         """
-        if engine.dialect.name == "sqlite":  # which has its busy timeout
+        if server_of(engine.dialect) is None:  # SQLite has its busy timeout
             with engine.connect() as connection:
                 yield connection
             return
@@ -311,26 +254,6 @@ def interruptible(engine: sa.Engine) -> Iterator[Checkout | None]:
         yield checkout
 
 
-def suspension_limit(seconds: int) -> str:
-    """Return a PostgreSQL call that makes ``terminate_suspended`` apply to its transaction."""
-    return f"pg_try_advisory_xact_lock_shared({_LIMITED}, {seconds:d})"
-
-
-def terminate_suspended(connection: sa.Connection) -> None:
-    """Terminate this user's marked sessions whose client has stopped in the middle of a statement.
-
-    PostgreSQL counts them as active, so ``idle_in_transaction_session_timeout`` does not apply.
-    """
-    with _optional(connection, "terminate the sessions of suspended processes") as savepoint:
-        role = connection.scalar(_POSTGRESQL_LOGIN_ROLE)
-        for session_id, _ in connection.execute(_POSTGRESQL_TERMINATE_SUSPENDED):
-            _logger.warning("terminated server session %d of an unresponsive process", session_id)
-        # A rollback would restore the role too, but make psycopg discard its prepared statements.
-        if role != "none":
-            connection.execute(_POSTGRESQL_SET_ROLE, {"role": role})
-        savepoint.commit()
-
-
 def _replace_connections(engine: sa.Engine) -> None:
     """Do what SQLAlchemy does after a disconnect. ``dispose`` would wait for the silent server."""
     engine.pool._invalidate(None)  # type: ignore[arg-type]  # noqa: SLF001  # no public name
@@ -339,7 +262,7 @@ def _replace_connections(engine: sa.Engine) -> None:
 def _install_hooks(engine: sa.Engine) -> None:
     """Cover the waits inside the pool: no event precedes a pre-ping or surrounds a connect."""
     dialect = engine.dialect
-    if _HOOKED not in vars(dialect) and dialect.name != "sqlite":
+    if _HOOKED not in vars(dialect) and (server := server_of(dialect)) is not None:
         # First, because other listeners may run statements.
         sa.event.listen(engine.pool, "checkout", _on_checkout, insert=True)
         sa.event.listen(engine.pool, "checkin", _on_checkin)
@@ -348,7 +271,7 @@ def _install_hooks(engine: sa.Engine) -> None:
             {_HOOKED: True},
             do_ping=functools.partial(_ping, dialect.do_ping),
             connect=functools.partial(
-                _connect, dialect.connect, dialect.driver, application_loop_of(engine)
+                _connect, server, dialect.connect, dialect.driver, application_loop_of(engine)
             ),
         )
 
@@ -359,6 +282,7 @@ def _ping(ping: Callable[[DBAPIConnection], bool], dbapi_connection: DBAPIConnec
 
 
 def _connect(
+    server: IServer,
     connect: Callable[..., DBAPIConnection],
     driver: str,
     application_loop: ApplicationLoop,
@@ -368,34 +292,9 @@ def _connect(
 ) -> DBAPIConnection:
     """Connect with a time limit that leaves no setting behind: the application shares the pool."""
     application_loop.has_no_creator = True
-    checkout, seconds = _unpinned_checkout(), None
-    if checkout is not None:  # for each host, so that the last one still has time
-        seconds = max(2, int(checkout.timeout_seconds / max(2, host_count(kwargs))))
-    elif host_count(kwargs) > 1 and "timeout" not in kwargs:
-        seconds = _SECONDS_PER_HOST  # psycopg would wait 130 s for a frozen host, psycopg2 forever
-    if seconds and driver in ("psycopg", "psycopg2") and "PGCONNECT_TIMEOUT" not in os.environ:
-        kwargs.setdefault("connect_timeout", seconds)
-    if driver == "asyncpg":
-        if callable(password := kwargs.get("password")):
-            kwargs["password"] = on_application_loop(password)
-        return connect_asyncpg(functools.partial(connect, *args), kwargs, seconds)
-    if checkout is None:
-        return connect(*args, **kwargs)
-    if driver == "pymysql" and "defer_connect" not in kwargs:
-        # Its connect_timeout does not cover the handshake.
-        connection = checkout.connection = connect(*args, **kwargs, defer_connect=True)
-        connection.connect()
-    elif driver == "pg8000" and "timeout" not in kwargs:
-        connection = connect(*args, **kwargs, timeout=seconds)
-        if hasattr(connection, "_usock"):
-            connection._usock.settimeout(None)  # noqa: SLF001  # no public name
-        else:
-            connection.close()
-            connection = connect(*args, **kwargs)
-    else:
-        connection = connect(*args, **kwargs)
-    checkout.connection = connection
-    return connection
+    if callable(password := kwargs.get("password")):  # asyncpg accepts one
+        kwargs["password"] = on_application_loop(password)
+    return server.connect(functools.partial(connect, *args), kwargs, driver, _unpinned_checkout())
 
 
 def _unpinned_checkout() -> Checkout | None:
@@ -447,7 +346,7 @@ def _session_of(connection: sa.Connection) -> ServerSession | None:
     """Return the server session, looked up once; ``None`` behind a pooler, which shares them."""
     if _SESSION_KEY not in connection.info:
         found = None
-        with _optional(connection, "identify the server session"):
+        with optional_statements(connection, "identify the server session"):
             session_id = _handshake_id(connection.connection.driver_connection)
             if marker := _marker_of(connection, session_id, is_own=True):
                 found = ServerSession(session_id, marker)
@@ -469,59 +368,41 @@ def _handshake_id(connection: Any) -> int:  # noqa: ANN401  # differs by driver
 def _marker_of(
     connection: sa.Connection, session_id: int, *, is_own: bool, only_if: str = "true"
 ) -> str | None:
-    if connection.dialect.name == "postgresql":
-        connection.execute(_POSTGRESQL_LOGIN_ROLE)
-        query, own_id = _POSTGRESQL_MARKER, "pg_backend_pid()"
-    else:
-        query, own_id = _MYSQL_MARKER, "CONNECTION_ID()"
-    condition = f"{own_id} {'=' if is_own else '<>'} {session_id:d} AND {only_if}"
-    statement = sa.text(query.format(id=session_id, condition=condition))
-    return query_sessions(connection, statement).scalar()
+    server = _server(connection)
+    server.reveal_sessions(connection)
+    condition = f"{server.own_id} {'=' if is_own else '<>'} {session_id:d} AND {only_if}"
+    statement = sa.text(server.marker.format(id=session_id, condition=condition))
+    return server.query_sessions(connection, statement).scalar()
 
 
 def _state_of(connection: sa.Connection, session: ServerSession | None) -> SessionState:
-    if is_postgresql := connection.dialect.name == "postgresql":
-        connection.execute(_POSTGRESQL_LOGIN_ROLE)
+    server = _server(connection)
+    server.reveal_sessions(connection)
     if session is not None and _marker_of(connection, session.id, is_own=False) != session.marker:
-        peer = connection.execute(_POSTGRESQL_HAS_PEER if is_postgresql else _MYSQL_HAS_PEER)
+        peer = connection.execute(server.has_peer)
         return SessionState.UNKNOWN if peer.first() else SessionState.GONE
-    query = _POSTGRESQL_BUSY if is_postgresql else _MYSQL_BUSY
-    is_busy = query_sessions(connection, query, {"id": session and session.id}).first()
-    return SessionState.BUSY if is_busy else SessionState.IDLE
+    busy = server.query_sessions(connection, server.is_busy, {"id": session and session.id})
+    return SessionState.BUSY if busy.first() else SessionState.IDLE
 
 
 def _terminate(connection: sa.Connection, session: ServerSession, cause: str = _LOST) -> None:
-    is_postgresql = connection.dialect.name == "postgresql"
-    statement = "SELECT pg_terminate_backend({:d})" if is_postgresql else "KILL {:d}"
-    is_safe = "true" if is_postgresql else _MYSQL_IS_NOT_COMMITTING
-    is_waiting = _POSTGRESQL_WAITS_FOR_STANDBY if is_postgresql else f"NOT ({is_safe})"
-    with _optional(connection, f"terminate server session {session.id}"):
-        if _marker_of(connection, session.id, is_own=False, only_if=is_waiting) == session.marker:
+    server = _server(connection)
+
+    def meets(condition: str) -> bool:
+        return _marker_of(connection, session.id, is_own=False, only_if=condition) == session.marker
+
+    with optional_statements(connection, f"terminate server session {session.id}"):
+        if meets(server.waits_for_replica):
             _logger.warning(
                 "server session %d, %s, is still committing: a synchronous replica may be missing",
                 session.id,
                 cause,
             )
-        if _marker_of(connection, session.id, is_own=False, only_if=is_safe) == session.marker:
-            connection.exec_driver_sql(statement.format(session.id))
+        if meets(server.may_be_terminated) and server.terminate(connection, session.id):
             _logger.info("terminated server session %d, %s", session.id, cause)
 
 
-@contextlib.contextmanager
-def _optional(connection: sa.Connection, action: str) -> Iterator[sa.Transaction]:
-    """Run statements that the caller can do without, if the role lacks a privilege."""
-    begin = connection.begin_nested if connection.in_transaction() else connection.begin
-    try:
-        with contextlib.closing(begin()) as transaction:  # rolled back unless the caller commits
-            yield transaction
-    except DBAPIError as error:
-        if error.connection_invalidated:
-            raise
-        if server_code(error) == _MYSQL_UNKNOWN_THREAD:  # another thread has just terminated it
-            return
-        _logger.warning(
-            "could not %s: %s; rows locked by a lost connection stay locked until the "
-            "server ends its session",
-            action,
-            error.orig,
-        )
+def _server(connection: sa.Connection) -> IServer:
+    server = server_of(connection.dialect)
+    assert server is not None  # noqa: S101  # the callers watch no other connection
+    return server

@@ -17,10 +17,10 @@ from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
 from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus, Registration, Stored
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
 from pragmatic_ddd_sqlalchemy.connections.replication import (
     replication_barrier,
-    shows_unreplicated_commits,
 )
 from pragmatic_ddd_sqlalchemy.deliveries.deduplication import Deduplicator, KnownEvents
 from pragmatic_ddd_sqlalchemy.deliveries.late_copies import LateCopies
@@ -123,7 +123,7 @@ class Appender:
 
     def _wait_for_standby_at_commit(self, connection: sa.Connection, group: Group) -> None:
         """Lock a subscription, because workers would take a locked delivery for a running one."""
-        if shows_unreplicated_commits(connection.dialect):
+        if transactions_of(connection.dialect).shows_unreplicated_commits:
             columns = self._subscriptions.c
             query = sa.select(columns.subscriber).where(columns.consumer_group == group.name)
             connection.execute(replication_barrier(query))

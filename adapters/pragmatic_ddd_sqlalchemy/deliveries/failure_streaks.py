@@ -14,10 +14,10 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import own_error, successor_id
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, STATUS_INDEX
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
@@ -126,9 +126,7 @@ def _latest(
         )
         .order_by(deliveries.c.status_at.desc())
     )
-    for name in MYSQL:
-        query = query.with_hint(deliveries, f"FORCE INDEX ({STATUS_INDEX})", name)
-    return query
+    return force_index(query, deliveries, STATUS_INDEX)
 
 
 def _successor_of(row: _Delivery) -> str | None:

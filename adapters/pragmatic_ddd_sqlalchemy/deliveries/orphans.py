@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewQueue
@@ -231,9 +232,7 @@ def _is_orphan(tables: DurableTables) -> sa.ColumnElement[bool]:
 def _using(
     index: str, tables: DurableTables, query: "sa.Select[*tuple[Any, ...]]"
 ) -> "sa.Select[*tuple[Any, ...]]":
-    for dialect in ("mysql", "mariadb"):
-        query = query.with_hint(tables.deliveries, f"FORCE INDEX ({index})", dialect)
-    return query
+    return force_index(query, tables.deliveries, index)
 
 
 def _report(orphan: Orphan, *, is_overtaken: bool) -> None:

@@ -7,8 +7,8 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 
 BLOCKING = (DeliveryStatus.FAILED, DeliveryStatus.RETRYING)
 UNFINISHED = (*BLOCKING, DeliveryStatus.PENDING)
@@ -40,6 +40,4 @@ def by_status(
 ) -> "sa.Select[Any]":
     """Return a query for columns of the deliveries in these statuses."""
     query = sa.select(*columns).where(table.c.status.in_(sorted(map(str, statuses))))
-    for name in MYSQL:
-        query = query.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", name)
-    return query
+    return force_index(query, table, STATUS_INDEX)

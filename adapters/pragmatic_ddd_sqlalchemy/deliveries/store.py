@@ -23,6 +23,7 @@ from pragmatic_ddd.ports.deliveries import (
     Stored,
     SubscriberBacklog,
 )
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index, transactions_of
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.claims import Claimer
@@ -282,8 +283,7 @@ class SqlAlchemyDeliveryStore:
                 table.c.subscriber.in_(group.subscribers),
                 table.c.status_at <= group.now - older_than,
             )
-            for name in ("mysql", "mariadb"):
-                old = old.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", name)
+            old = force_index(old, table, STATUS_INDEX)
             # Without a lock, which on MySQL would also cover the first row after each range.
             rows = as_rows(DeliveryId, connection.execute(old.limit(batch_size)))
             deleted = self._delete.execute(connection, sorted(rows, key=lambda row: row["id"]))
@@ -411,7 +411,8 @@ class SqlAlchemyDeliveryStore:
     def _release(
         self, connection: sa.Connection, group: Group, queues: Sequence[ClaimedQueue]
     ) -> list[ClaimedQueue]:
-        if connection.dialect.name != "sqlite":  # there, a handler's own lock causes errors
+        # With one lock for the whole database, a handler's own transaction causes errors.
+        if transactions_of(connection.dialect).has_concurrent_writers:
             self._refund_attempts(queues)
         for queue in queues:
             was_tried = queue.finished or queue.unmarked or queue.result

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import Registration
-from pragmatic_ddd_sqlalchemy.connections.snapshot_isolation import without_snapshot_conflicts
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.group import Group, key_of
 from pragmatic_ddd_sqlalchemy.durable.rows import SubscriptionRow
@@ -103,7 +103,7 @@ class SubscriptionRows:
         ]
         if rows:
             insert = BatchSql(self._table).insert(" ".join(rows[0]), or_replace="served_at")
-            with without_snapshot_conflicts(connection):
+            with transactions_of(connection.dialect).without_snapshot_conflicts(connection):
                 insert.execute(connection, rows)
         return group.times_since_served()
 

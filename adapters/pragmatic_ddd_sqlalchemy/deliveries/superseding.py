@@ -24,6 +24,7 @@ from pragmatic_ddd.application.events.wire_format import occurred_at_in
 from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH, OCCURRED_AT
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import (
@@ -187,8 +188,7 @@ class Superseder:
             _can_be_superseded(self._tables.deliveries, request),
             tail > delivery.seq + 1,
         )
-        for name in ("mysql", "mariadb"):
-            query = query.with_hint(self._tables.deliveries, f"FORCE INDEX ({STATUS_INDEX})", name)
+        query = force_index(query, self._tables.deliveries, STATUS_INDEX)
         return {_BlockedQueue(*row) for row in connection.execute(query)}
 
     def _plan(
@@ -240,8 +240,7 @@ class Superseder:
             .order_by(table.c.seq)
             .limit(_STEP_DELIVERIES)
         )
-        for name in ("mysql", "mariadb"):
-            query = query.with_hint(table, f"FORCE INDEX ({QUEUE_INDEX})", name)
+        query = force_index(query, table, QUEUE_INDEX)
         rows = as_rows(_CandidateRow, connection.execute(query))
         dependent_ids = (
             row["message_id"] for row in rows if request.dependencies[row["event_type"]]

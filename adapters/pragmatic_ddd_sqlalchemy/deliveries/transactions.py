@@ -11,11 +11,13 @@ from typing import Protocol, TypeVar
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.postgresql.suspension import (
+    suspension_limit,
+    terminate_suspended,
+)
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, outbox_dialect
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
-from pragmatic_ddd_sqlalchemy.connections.suspension import begin_on_mysql
-from pragmatic_ddd_sqlalchemy.connections.timeouts import suspension_limit, terminate_suspended
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
@@ -76,13 +78,16 @@ class DeliveryTransactions:
 
     def __init__(self, engine: sa.Engine, tables: DurableTables, lease: dt.timedelta) -> None:
         dialect = outbox_dialect(outbox_message, engine.dialect)
-        self.locks_database = not dialect.has_concurrent_writers
+        backend = backend_of(engine.dialect)
+        self.locks_database = not backend.transactions.has_concurrent_writers
         self.has_writing_ctes = engine.dialect.name == "postgresql"
         self._timeout = _timeout(lease)
         self._idle_seconds = _idle_seconds(lease)
         is_mysql = engine.dialect.name in ("mysql", "mariadb")
         self.uses_mysql_statements = is_mysql
-        begin_limited = functools.partial(begin_on_mysql, seconds=self._idle_seconds)
+        begin_limited = functools.partial(
+            backend.connections.begin_with_idle_limit, seconds=self._idle_seconds
+        )
         self._inner = StoreTransactions(
             engine,
             dialect,
@@ -95,7 +100,7 @@ class DeliveryTransactions:
         calls = (f"set_config('{name}', '{value}', true)" for name, value in settings.items())
         self._postgresql_opening = f"SELECT {', '.join(calls)}, {suspension_marker(lease)}"
         self._terminate_at = 0.0
-        writers = _MAX_CONNECTIONS if dialect.has_concurrent_writers else 1
+        writers = 1 if self.locks_database else _MAX_CONNECTIONS
         self._slots = threading.Semaphore(min(writers, capacity_of(engine) or writers))
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:
@@ -105,9 +110,7 @@ class DeliveryTransactions:
 
     def read(self, work: Callable[[sa.Connection], T]) -> T:
         """Run read-only ``work``."""
-        with (
-            self._slots if self._inner.dialect.has_concurrent_writers else contextlib.nullcontext()
-        ):
+        with contextlib.nullcontext() if self.locks_database else self._slots:
             return self._limited(lambda: self._inner.read(work))
 
     def single(self, work: Callable[[sa.Connection], T]) -> T:

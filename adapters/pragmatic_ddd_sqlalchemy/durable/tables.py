@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.tables import (
     BURST_DDL,
+    DDL,
     DURABLE_DDL,
     MAX_ERROR_LENGTH,
     MAX_KEY_LENGTH,

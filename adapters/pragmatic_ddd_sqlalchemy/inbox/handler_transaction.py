@@ -34,10 +34,10 @@ from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports.inbox import Handling
+from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import IRunningStatements
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
-from pragmatic_ddd_sqlalchemy.connections.isolation import prefer_read_committed
 from pragmatic_ddd_sqlalchemy.connections.listeners import add_listener, remove_listener
-from pragmatic_ddd_sqlalchemy.connections.replication import shows_unreplicated_commits
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     check_not_aborted,
     check_not_rolled_back,
@@ -45,18 +45,13 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     watch_errors,
 )
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
-from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import (
-    is_unprepared,
-    reporting_long_lock,
-    take_write_lock,
-)
 from pragmatic_ddd_sqlalchemy.errors import (
     conflicts_translated,
     is_conflict,
     translate_error,
     translated,
 )
-from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection, SqliteStatements
+from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection
 from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import (
     ALLOW_COMMIT,
     ALLOW_COMMIT_ADVICE,
@@ -203,8 +198,9 @@ class HandlerTransactions(Generic[WorkT]):
                         watch.start(Step.HANDLER)  # waiting for other handlers has no time limit
                         slots.enter_context(slot)
                     skip_reason = self._mark_on_live_connection(bind, mark, guard)
-                if is_unprepared(bind.dialect):
-                    slots.enter_context(reporting_long_lock(key, self._lock_reminder))
+                rules = transactions_of(bind.dialect)
+                if report := rules.reporting_long_lock(bind.dialect, key, self._lock_reminder):
+                    slots.enter_context(report)
                 return skip_reason
 
             def call_handler() -> None:
@@ -289,11 +285,12 @@ class HandlerTransactions(Generic[WorkT]):
         if not is_safe(connection.engine):
             problem = f"{connection.engine.url!r} would begin transactions too late"
             raise ConfigurationError([f"{problem}: call make_sqlite_safe(engine) first"])
+        rules = transactions_of(connection.dialect)
         try:
             watch.connected(connection)
-            take_write_lock(connection, self.table)
+            rules.take_write_lock(connection, self.table)
             skip_reason = mark(connection)
-            if skip_reason is Handling.REPEATED and shows_unreplicated_commits(connection.dialect):
+            if skip_reason is Handling.REPEATED and rules.shows_unreplicated_commits:
                 session.commit()  # waits until a synchronous standby has the first delivery
         except SQLAlchemyError as error:
             raise translate_error(error, connection, self.table) from error
@@ -395,8 +392,8 @@ class _Guard:
         self._begun = self.session.get_transaction(), connection.get_transaction()
         if self.call is not None:
             held = HeldConnection(connection, self.watch, self.call)
-            if held.sqlite is not None:
-                self._track_statements(connection, held.sqlite)
+            if held.statements is not None:
+                self._track_statements(connection, held.statements)
             self._until_exit.enter_context(self.call.on_abandon(held.take_away))
 
     def drop_connection(self) -> bool:
@@ -413,7 +410,7 @@ class _Guard:
         self.watch.forget_connection()
         return True
 
-    def _track_statements(self, connection: sa.Connection, statements: SqliteStatements) -> None:
+    def _track_statements(self, connection: sa.Connection, statements: IRunningStatements) -> None:
         listeners: dict[str, Callable[..., None]] = {
             "before_cursor_execute": statements.before_execute,
             "after_cursor_execute": statements.after_execute,
@@ -465,7 +462,7 @@ class _Guard:
         """Code that commits expects a new snapshot afterwards, which a savepoint does not give."""
         info = self.session.info
         is_needed = ALLOW_COMMIT in info and not info.get(IN_TEST_TRANSACTION)
-        if is_needed and not prefer_read_committed(connection):
+        if is_needed and not transactions_of(connection.dialect).prefer_read_committed(connection):
             info[ALLOW_COMMIT].warn_of_old_snapshot()
 
     def after_commit(self) -> None:

@@ -28,6 +28,7 @@ from sqlalchemy.util import greenlet_spawn
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_sqlalchemy.backends.selection import server_of
 from pragmatic_ddd_sqlalchemy.connections.timeouts import (
     Checkout,
     InterruptibleConnections,
@@ -95,7 +96,7 @@ class TransactionWatch:
 
     def connect(self, engine: sa.Engine) -> None:
         """Start watching, just before the session checks out a connection of this engine."""
-        if engine.dialect.name == "sqlite":
+        if server_of(engine.dialect) is None:
             self.start(Step.CONNECT)
             return
         if engine.dialect not in self.connections:

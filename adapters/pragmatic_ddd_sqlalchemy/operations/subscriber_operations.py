@@ -38,7 +38,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     delivered_message,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, durable_tables
-from pragmatic_ddd_sqlalchemy.errors import is_sqlite_locked
+from pragmatic_ddd_sqlalchemy.errors import is_database_locked
 from pragmatic_ddd_sqlalchemy.operations.error_groups import DeadLetterSummary
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import held_aggregates
@@ -363,7 +363,7 @@ class DeliveryOperations:
         try:
             changed = self._in_batches(messages, skip, on_progress)
         except OutboxStoreError as error:
-            if is_sqlite_locked(error.__cause__) and (
+            if is_database_locked(error.__cause__) and (
                 processes := self._transactions.read(self._claiming_processes)
             ):
                 raise OutboxStoreError(

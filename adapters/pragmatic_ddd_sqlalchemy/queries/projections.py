@@ -16,10 +16,10 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from pragmatic_ddd.application.arguments import check_count, check_type, of_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd_sqlalchemy.connections.engine import READ_ONLY
+from pragmatic_ddd_sqlalchemy.backends.connection_options import READ_ONLY
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.replication import (
     replication_barrier,
-    shows_unreplicated_commits,
 )
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.event_loops import can_await
@@ -150,7 +150,7 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
         connection = self.session
         if isinstance(connection, Session):
             connection = connection.connection(bind_arguments={"clause": sa.update(self.table)})
-        if shows_unreplicated_commits(connection.dialect):
+        if transactions_of(connection.dialect).shows_unreplicated_commits:
             query = sa.select(self._key).where(self._key == aggregate_id)
             connection.execute(replication_barrier(query))
 

@@ -20,7 +20,6 @@ events too, which costs about 8% of every transaction in the process.
 import contextlib
 import functools
 import logging
-import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary, ref
@@ -35,6 +34,7 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import has_collected, observe_by_default
 from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.backends.selection import find_backend, transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import database_of, is_autocommit
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
 from pragmatic_ddd_sqlalchemy.session.savepoints import EventStatus, FrameStack
@@ -42,16 +42,6 @@ from pragmatic_ddd_sqlalchemy.session.savepoints import EventStatus, FrameStack
 _logger = logging.getLogger(__name__)
 
 _MAX_NAMES = 5
-_DEFAULT_PORTS = {"postgresql": 5432, "mysql": 3306, "mariadb": 3306}
-_COMMENTS = r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
-_COMMIT = re.compile(rf"{_COMMENTS}(?:COMMIT|END)\b", re.IGNORECASE | re.DOTALL)
-# The common ones among the statements that cause an implicit commit on MySQL and MariaDB.
-_MYSQL_COMMIT = re.compile(
-    rf"{_COMMENTS}(?:COMMIT|BEGIN(?!\s+NOT)|START\s+TRANSACTION|ALTER|RENAME|TRUNCATE|GRANT|REVOKE"
-    r"|(?:LOCK|ANALYZE|OPTIMIZE)\s+TABLES?"
-    r"|(?:CREATE|DROP)(?!\s+(?:OR\s+REPLACE\s+)?(?:TEMPORARY|PREPARE)))\b",
-    re.IGNORECASE | re.DOTALL,
-)
 
 # Location and strictness of each engine with an outbox. Its dialect stands for the engine, because
 # the copies made by Engine.execution_options() share it.
@@ -207,8 +197,7 @@ def _check_commit(connection: PoolProxiedConnection) -> None:
 
 def _is_commit_statement(statement: str, dialect: sa.Dialect) -> bool:
     """Return whether a statement commits the transaction without SQLAlchemy's knowledge."""
-    pattern = _MYSQL_COMMIT if dialect.name in {"mysql", "mariadb"} else _COMMIT
-    return pattern.match(statement) is not None
+    return transactions_of(dialect).commit_statements.match(statement) is not None
 
 
 def _check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
@@ -517,7 +506,8 @@ def _report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict
 
 def _location(url: sa.URL) -> object:
     host = (url.host or "localhost").lower()
-    port = url.port or _DEFAULT_PORTS.get(url.get_backend_name())
+    backend = find_backend(url.get_backend_name())
+    port = url.port or (backend and backend.server and backend.server.default_port)
     return "localhost" if host in {"127.0.0.1", "::1"} else host, port, database_of(url)
 
 

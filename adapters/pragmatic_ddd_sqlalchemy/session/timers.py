@@ -13,7 +13,7 @@ from pragmatic_ddd.domain.scheduling import Cancellation, Completion, ScheduledE
 from pragmatic_ddd.domain.typed_ids import id_spellings
 from pragmatic_ddd.errors import ForeignEventError
 from pragmatic_ddd.ports.timers import SagaStatus, TimerChange, TimerKind
-from pragmatic_ddd_sqlalchemy.connections.snapshot_isolation import without_snapshot_conflicts
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.session.savepoints import Pin, State
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
@@ -69,7 +69,7 @@ def timer_changes(
 def start_saga(timers: TimerRows, connection: sa.Connection, saga: Saga) -> None:
     """Record an instance that the application has added, and deliver its early events."""
     now, table = timers.database_time(connection), timers.tables.timers
-    with without_snapshot_conflicts(connection):
+    with transactions_of(connection.dialect).without_snapshot_conflicts(connection):
         row = timers.sagas.lock(connection, timers.outbox, type(saga), saga_key(saga), now)
         status = SagaStatus.RUNNING.value
         timers.sagas.update(

@@ -23,7 +23,7 @@ from pragmatic_ddd.domain import AggregateRoot, Saga
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.session.children import forget_mappings, has_children
 from pragmatic_ddd_sqlalchemy.session.savepoints import State, Write
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
@@ -186,7 +186,8 @@ def _check_snapshot_is_current(connection: Connection, work: SessionWork, state:
     loaded = work.versions_to_update[state]
     is_locked = work.stack is not None and work.stack.write_of(state) is not None
     column = state.mapper.version_id_col
-    if connection.dialect.name not in MYSQL or is_locked or loaded is None or column is None:
+    may_differ = transactions_of(connection.dialect).locks_beyond_snapshot
+    if not may_differ or is_locked or loaded is None or column is None:
         return
     key = zip(state.mapper.primary_key, state.identity or (), strict=True)
     query = select(column).select_from(state.mapper.persist_selectable)

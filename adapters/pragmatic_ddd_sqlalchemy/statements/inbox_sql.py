@@ -10,7 +10,7 @@ from sqlalchemy.exc import IntegrityError
 
 from pragmatic_ddd.application.inbox.namespaces import PREFIX, check_namespace, stored_name
 from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import FRAGMENTS
-from pragmatic_ddd_sqlalchemy.connections.replication import shows_unreplicated_commits
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.rows import batches
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, is_duplicate
 
@@ -132,7 +132,7 @@ class InboxSql:
 
         Locking the duplicate's row would need the UPDATE privilege, which an inbox can do without.
         """
-        if shows_unreplicated_commits(connection.dialect):
+        if transactions_of(connection.dialect).shows_unreplicated_commits:
             savepoint = connection.begin_nested()
             self.insert(connection, {"subscriber": subscriber, "message_id": str(uuid.uuid4())})
             savepoint.rollback()

@@ -9,8 +9,8 @@ import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
+from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
-from pragmatic_ddd_sqlalchemy.errors import server_code
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.sql import Sql, render
 

@@ -49,7 +49,6 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
     aggregates_json,
 )
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
-from pragmatic_ddd_sqlalchemy.connections.timeouts import terminate_suspended
 from pragmatic_ddd_sqlalchemy.rows import NO_TOKEN, as_json, claimed_of, truncated
 from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
@@ -178,7 +177,7 @@ class Claimer:
         """Return whether one statement has shown that a claim would find nothing."""
         find_due = self.dialect.find_due
         transactions = self.transactions
-        if not self.dialect.has_concurrent_writers and not self._in_doubt:
+        if not transactions.backend.transactions.has_concurrent_writers and not self._in_doubt:
             # Even an empty claim would lock the whole database. The query alone locks nothing.
             claimable = self.dialect.statements.lock_due
             parameters = {"limit": 1, "confirmed": confirmed}
@@ -196,14 +195,15 @@ class Claimer:
 
     def _terminate_suspended(self, connection: sa.Connection) -> None:
         """After an empty claim, end the frozen transactions that may have locked due rows."""
-        if connection.dialect.name != "postgresql":  # the others end them without being asked
+        connections = self.transactions.backend.connections
+        if connections.ends_suspended_transactions:
             return
         find_due = self.dialect.find_due
         now = time.monotonic()
         if find_due is not None and now >= self._terminate_at:
             self._terminate_at = now + _TERMINATE_EVERY_SECONDS
             if find_due.execute(connection).scalar() is not None:
-                terminate_suspended(connection)
+                connections.terminate_suspended(connection)
 
     def _run(
         self, claim: Callable[[sa.Connection], list[ClaimedMessage]], lease_seconds: float

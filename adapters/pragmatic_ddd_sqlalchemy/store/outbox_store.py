@@ -4,7 +4,6 @@ import datetime as dt
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
 
 import attrs
 import sqlalchemy as sa
@@ -26,7 +25,7 @@ from pragmatic_ddd.ports.outbox_message import (
 )
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import NEEDS_SERVER
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
-from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, outbox_dialect, transactions_of
 from pragmatic_ddd_sqlalchemy.connections.application_loop import application_loop_of
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     SINGLE_CONNECTION_POOLS,
@@ -41,7 +40,6 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.suspension import begin_with_idle_limit
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.row_security import warn_of_hidden_rows
 from pragmatic_ddd_sqlalchemy.rows import (
     as_json,
@@ -62,7 +60,7 @@ from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.listener import Listener, check_can_listen
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
 from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
-from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, MAX_RECEIPT_LENGTH, outbox_message
+from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DDL, MAX_RECEIPT_LENGTH, outbox_message
 from pragmatic_ddd_sqlalchemy.transactions import (
     NoSharedTransactions,
     SqlAlchemyTransactionOperations,
@@ -248,7 +246,7 @@ class SqlAlchemyOutboxStore:
     @property
     def settles_beside_claims(self) -> bool:
         has_many = not isinstance(self.engine.pool, SINGLE_CONNECTION_POOLS)
-        return has_many and self._dialect.has_concurrent_writers
+        return has_many and transactions_of(self.engine.dialect).has_concurrent_writers
 
     def check_may_send(self) -> None:
         """Raise ``ConfigurationError`` while a send could overtake an unconfirmed row.
@@ -324,10 +322,9 @@ class SqlAlchemyOutboxStore:
         if not failed:
             return 0
         failures = [failure_of(one) for one in failed]
-        is_postgresql = self.engine.dialect.name == "postgresql"
         return self._write_results(
             lambda connection: self._dialect.dead_letter(connection, failures),
-            is_one_statement=is_postgresql and len(list(batches(failures))) == 1,
+            is_one_statement=self._dialect.can_dead_letter_at_once(failures),
         )
 
     def tidy(self) -> int:
@@ -345,15 +342,10 @@ class SqlAlchemyOutboxStore:
 
     def backlog(self) -> Backlog:
         statement = self._dialect.statements.backlog
-        transactions = self._store_transactions
-
-        def count(connection: sa.Connection) -> sa.Row[Any]:
-            return statement.execute(connection).one()
-
-        if self.engine.dialect.name == "postgresql":
-            row = transactions.single(count, otherwise=transactions.read)
-        else:  # callers act on it, so a MySQL proxy must not get it from a lagging replica
-            row = transactions.read(count)
+        # Callers act on it, so it must not come from a lagging replica.
+        row = self._store_transactions.read_latest(
+            lambda connection: statement.execute(connection).one()
+        )
         lag = self.cdc.lag() if row.has_unconfirmed else CdcLag()
         self._is_released = not lag.unconfirmed
         return Backlog(

@@ -14,10 +14,9 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage, OutboxMode
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerChange, TimerKind
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, check_packet_size
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
-from pragmatic_ddd_sqlalchemy.connections.snapshot_isolation import without_snapshot_conflicts
-from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import take_write_lock
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
@@ -132,9 +131,9 @@ class TimerRows:
         with translated(connection, self.tables.timers):
             check_not_rolled_back(connection)
             check_character_set(connection)
-            take_write_lock(connection, self.tables.timers)
+            transactions_of(connection.dialect).take_write_lock(connection, self.tables.timers)
             effective = [change for by_name in latest.values() for change in by_name.values()]
-            with without_snapshot_conflicts(connection):
+            with transactions_of(connection.dialect).without_snapshot_conflicts(connection):
                 now = self.database_time(connection)
                 self._jobs.check_tenants(connection, changes)
                 due_in = self._write(connection, effective, now, keep=owners_to_keep(changes))

@@ -30,8 +30,8 @@ from pragmatic_ddd.ports.outbox_message import (
     StoredMessage,
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.backends.connection_options import reads_only
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Locked
-from pragmatic_ddd_sqlalchemy.connections.engine import reads_only
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer
 from tests.acceptance.faults.diary import Diary
 from tests.acceptance.faults.failpoints import Failpoints
@@ -97,7 +97,7 @@ class WatchedStore(SqlAlchemyOutboxStore):
         )
         trap = self.failpoints.trap
         if trap is not None and trap.point in [f"{verb}.uncommitted" for verb in _RESULT_VERBS]:
-            self._store_transactions._requires_transactions.set()
+            self._store_transactions._settings.use_autocommit = lambda _: False
 
     def store_in(
         self,

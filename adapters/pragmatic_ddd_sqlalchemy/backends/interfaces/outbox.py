@@ -15,7 +15,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.ports.outbox_message import Reservation
-from pragmatic_ddd_sqlalchemy.connections.limits import TIDB_PROBLEM, limits_of
 from pragmatic_ddd_sqlalchemy.outbox_indexes import index_name
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, ENTRY_COLUMNS, Row, as_json
 from pragmatic_ddd_sqlalchemy.sql import Sql, render
@@ -225,9 +224,6 @@ class IOutboxDialect(Protocol):
 
     Attributes:
         statements: The statements that are used in the same way on every database.
-        isolation_level: The level to set on connections for the store's transactions. ``None`` if
-            the database has only one level, or if ``opening`` sets it.
-        opening: The first statements of each write transaction.
         lock_due_from: Like ``lock_due``, but only for rows due at ``:due_from`` or later that are
             unclaimed and have never failed, whether or not an older row blocks them. ``None`` if
             resuming gains nothing on this database.
@@ -237,21 +233,12 @@ class IOutboxDialect(Protocol):
         claim_one: Claims a row by ``id`` and ``message_id`` if it is unclaimed, has never failed,
             is not locked, and is the oldest unsent row of its aggregate. It needs no transaction.
             ``None`` if most rows are claimed on insert.
-        has_concurrent_writers: Whether two transactions can write concurrently.
         min_server_version: The minimum server version, for error messages.
     """
 
     @property
     @abstractmethod
     def statements(self) -> Statements[Sql]: ...
-
-    @property
-    @abstractmethod
-    def isolation_level(self) -> str | None: ...
-
-    @property
-    @abstractmethod
-    def opening(self) -> Sequence[Sql]: ...
 
     @property
     @abstractmethod
@@ -264,10 +251,6 @@ class IOutboxDialect(Protocol):
     @property
     @abstractmethod
     def claim_one(self) -> Sql | None: ...
-
-    @property
-    @abstractmethod
-    def has_concurrent_writers(self) -> bool: ...
 
     @property
     @abstractmethod
@@ -316,27 +299,20 @@ class IOutboxDialect(Protocol):
         """
 
     @abstractmethod
+    def can_dead_letter_at_once(self, failures: Sequence[dict[str, Any]]) -> bool:
+        """Return whether ``dead_letter`` takes a single statement for these rows."""
+
+    @abstractmethod
     def dead_letter(self, connection: sa.Connection, failures: Sequence[dict[str, Any]]) -> int:
         """Mark rows FAILED, fenced by claim token, and park the unlocked rows that they block.
 
         Args:
-            connection: Needs an open transaction, except for one batch on PostgreSQL, which takes
-                a single statement.
+            connection: Needs an open transaction, unless ``can_dead_letter_at_once``.
             failures: The ``id``, ``claim_token``, ``error`` and ``counted`` of each row.
 
         Returns:
             The number of rows whose claim was still valid.
         """
-
-
-def server_problem(dialect: IOutboxDialect, connection: sa.Connection) -> str | None:
-    """Describe a server that is too old. Only then may this begin a transaction."""
-    if dialect.supports(connection.dialect):
-        return None
-    if TIDB_PROBLEM in limits_of(connection).problems:  # it reports an old version of MySQL
-        return TIDB_PROBLEM
-    version = ".".join(map(str, connection.dialect.server_version_info or ()))
-    return f"the outbox requires {dialect.min_server_version} or newer, got {version}"
 
 
 def insert_parameters(

@@ -324,8 +324,6 @@ WHERE o.id = :id AND o.id = (
 ) = :id
 """
 
-# Until a transaction has begun, a proxy may run a SELECT in autocommit, which uses up the level.
-_OPENING = Sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED"), Sql("START TRANSACTION")
 
 # An aggregate without a gap yields its newest locked row. NULL means that the snapshot is older
 # than that row, because a proxy has dropped the isolation level, and may miss a predecessor too.
@@ -366,14 +364,9 @@ class MySqlDialect:
     """The SQL for one table in MySQL or MariaDB."""
 
     statements: Statements[Sql]
-    # ``opening`` sets the level per transaction. Setting it on the connection takes two more
-    # statements to reset.
-    isolation_level: str | None = None
-    opening: Sequence[Sql] = _OPENING
     lock_due_from: Sql | None = None
     find_due: Sql
     claim_one: Sql
-    has_concurrent_writers: bool = True
     min_server_version: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
     _insert: MySqlInsert
     _gaps: Sql
@@ -452,6 +445,9 @@ class MySqlDialect:
             large = [row.id for row in taken if row.claimed[_PAYLOAD] is None]
             rows += self._read.execute(connection, {"batch": as_json(large)}).all()
         return rows
+
+    def can_dead_letter_at_once(self, failures: Sequence[dict[str, Any]]) -> bool:
+        return False
 
     def dead_letter(self, connection: sa.Connection, failures: Sequence[dict[str, Any]]) -> int:
         changed = sum(

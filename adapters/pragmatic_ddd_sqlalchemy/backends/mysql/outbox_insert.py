@@ -18,8 +18,8 @@ from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd.ports.outbox_message import Reservation
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Inserted, claimable_on_insert
-from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
-from pragmatic_ddd_sqlalchemy.errors import server_code
+from pragmatic_ddd_sqlalchemy.backends.mysql.errors import number_of
+from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
 from pragmatic_ddd_sqlalchemy.rows import as_json, batches, utc
 from pragmatic_ddd_sqlalchemy.sql import Sql, render, schema_of
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
@@ -121,7 +121,7 @@ class MySqlInsert:
         reservation: Reservation | None,
     ) -> dict[str, Inserted]:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
-        check_packet_size(connection, rows)
+        limits_of(connection).check_packet_size(rows)
         claims = self._claims(connection, rows, reservation)
         if len(rows) == 1:
             inserted = self._insert_lone_row(connection, rows[0], claims.reservations[0])
@@ -139,7 +139,7 @@ class MySqlInsert:
         self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
     ) -> dict[str, Inserted]:
         """Insert rows for a connector; see ``IOutboxDialect.insert_unconfirmed``."""
-        check_packet_size(connection, rows)
+        limits_of(connection).check_packet_size(rows)
         state = _initial_state(self._read_clock(connection), None) | _UNCONFIRMED_STATE
         values = [row | state for row in rows]
         self._insert_unconfirmed.execute_many(connection, values)
@@ -163,7 +163,7 @@ class MySqlInsert:
         try:
             result = self._insert_one.execute(connection, row | parameters)
         except DBAPIError as error:
-            if server_code(error) != _NULL_NOT_ALLOWED:
+            if number_of(error) != _NULL_NOT_ALLOWED:
                 raise
             return None
         if not result.lastrowid:  # a trigger has dropped the row, or a proxy its id

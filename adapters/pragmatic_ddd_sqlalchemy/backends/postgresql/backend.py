@@ -2,12 +2,22 @@
 
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.postgresql.cdc import cdc_sql
+from pragmatic_ddd_sqlalchemy.backends.postgresql.connections import PostgreSqlConnections
+from pragmatic_ddd_sqlalchemy.backends.postgresql.errors import causes_of
 from pragmatic_ddd_sqlalchemy.backends.postgresql.outbox import PostgreSqlDialect
+from pragmatic_ddd_sqlalchemy.backends.postgresql.rollbacks import PostgreSqlRollbackRules
+from pragmatic_ddd_sqlalchemy.backends.postgresql.server import PostgreSqlServer
 from pragmatic_ddd_sqlalchemy.backends.postgresql.syntax import PostgreSqlSyntax
+from pragmatic_ddd_sqlalchemy.backends.postgresql.transactions import PostgreSqlTransactionRules
 
 POSTGRESQL = Backend(
     names=("postgresql",),
     syntax=PostgreSqlSyntax(),
     outbox=PostgreSqlDialect.for_table,
     cdc=cdc_sql,
+    causes_of=causes_of,
+    connections=PostgreSqlConnections(),
+    server=PostgreSqlServer(),
+    transactions=PostgreSqlTransactionRules(),
+    rollbacks=PostgreSqlRollbackRules(),
 )

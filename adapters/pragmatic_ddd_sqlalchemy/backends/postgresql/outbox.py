@@ -481,12 +481,9 @@ class PostgreSqlDialect:
     """The SQL for one table in PostgreSQL."""
 
     statements: Statements[Sql]
-    isolation_level: str | None = "READ COMMITTED"
-    opening: Sequence[Sql] = ()
     lock_due_from: Sql
     find_due: Sql
     claim_one: Sql | None = None
-    has_concurrent_writers: bool = True
     min_server_version: str = "PostgreSQL 12 (AS MATERIALIZED)"
     _insert: _PostgreSqlInsert
     _insert_unconfirmed: _PostgreSqlInsert
@@ -539,6 +536,9 @@ class PostgreSqlDialect:
             "confirmed": confirmed_token,
         }
         return self._take.execute(connection, parameters).all()
+
+    def can_dead_letter_at_once(self, failures: Sequence[dict[str, Any]]) -> bool:
+        return len(list(batches(failures))) == 1
 
     def dead_letter(self, connection: sa.Connection, failures: Sequence[dict[str, Any]]) -> int:
         return sum(

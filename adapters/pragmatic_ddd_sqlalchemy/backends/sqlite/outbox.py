@@ -347,12 +347,9 @@ class SqliteDialect:
     """The SQL for one table in SQLite."""
 
     statements: Statements[Sql]
-    isolation_level: str | None = None
-    opening: Sequence[Sql] = ()
     lock_due_from: Sql | None = None
     find_due: Sql | None = None
     claim_one: Sql | None = None
-    has_concurrent_writers: bool = False
     min_server_version: str = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
     _insert: Sql
     _take: Sql
@@ -410,6 +407,9 @@ class SqliteDialect:
             "confirmed": confirmed_token,
         }
         return self._take.execute(connection, parameters).all()
+
+    def can_dead_letter_at_once(self, failures: Sequence[dict[str, Any]]) -> bool:
+        return False
 
     def dead_letter(self, connection: sa.Connection, failures: Sequence[dict[str, Any]]) -> int:
         changed = sum(

@@ -30,7 +30,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory, read_only
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
-from pragmatic_ddd_sqlalchemy.errors import DDL, is_permission_error, translated
+from pragmatic_ddd_sqlalchemy.errors import is_permission_error, translated
 from pragmatic_ddd_sqlalchemy.operations.doctor import (
     delivery_checks,
     row_checks,
@@ -46,6 +46,7 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import (
     ARCHIVE_DDL,
     BURST_DDL,
+    DDL,
     DURABLE_DDL,
     RATE_LIMIT_DDL,
     READ_MODEL_DDL,

@@ -9,21 +9,17 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd.application.diagnosis import Problem, Severity, warning
+from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
+from pragmatic_ddd_sqlalchemy.backends.mysql.process_list import query_sessions
+from pragmatic_ddd_sqlalchemy.backends.sqlite.unprepared import is_unprepared
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit, is_in_memory
-from pragmatic_ddd_sqlalchemy.connections.process_list import query_sessions
-from pragmatic_ddd_sqlalchemy.connections.unprepared_sqlite import is_unprepared
-from pragmatic_ddd_sqlalchemy.errors import (
-    DDL,
-    is_denied,
-    is_read_only,
-    server_code,
-)
+from pragmatic_ddd_sqlalchemy.errors import is_denied, is_read_only
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL, OUTBOX_DDL
 from pragmatic_ddd_sqlalchemy.row_security import hidden_rows
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
-from pragmatic_ddd_sqlalchemy.tables import DURABLE_DDL
+from pragmatic_ddd_sqlalchemy.tables import DDL, DURABLE_DDL
 
 _MISSING_TABLE = frozenset({"42P01", "3F000", 1146})
 _MAX_LISTED_TRANSACTIONS = 5

@@ -5,9 +5,8 @@ from collections.abc import Sequence
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations.moving.names import Rename, SubscriberKey, belongs_to
-from pragmatic_ddd_sqlalchemy.tables import BURST_DDL, RATE_LIMIT_DDL
+from pragmatic_ddd_sqlalchemy.tables import BURST_DDL, DDL, RATE_LIMIT_DDL
 
 
 def move_subscriptions(

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd_app import AggregateRoot, DomainError, Retry, Versioned, commands_in
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
-from pragmatic_ddd_sqlalchemy.connections import unprepared_sqlite
+from pragmatic_ddd_sqlalchemy.backends.sqlite import unprepared
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.sqlalchemy.durable.service import (
@@ -244,7 +244,7 @@ def test_a_lock_timeout_of_the_default_names_the_option(new_engine):
 def test_a_handler_that_blocks_the_applications_writes_is_reported_once(
     new_engine, caplog, monkeypatch, is_prepared, reports
 ):
-    monkeypatch.setattr(unprepared_sqlite, "_LONG_LOCK_SECONDS", 0)
+    monkeypatch.setattr(unprepared, "_LONG_LOCK_SECONDS", 0)
     app = an_app(new_engine(), prepare_sqlite=is_prepared)
 
     @app.subscriber("mail")

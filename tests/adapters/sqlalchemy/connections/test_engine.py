@@ -15,13 +15,12 @@ from sqlalchemy.pool import StaticPool
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.testing.messages import a_message
+from pragmatic_ddd_sqlalchemy.backends.connection_options import READ_ONLY, reads_only
 from pragmatic_ddd_sqlalchemy.connections.engine import (
-    READ_ONLY,
     create_memory_engine,
     create_sqlite_engine,
     make_sqlite_safe,
     read_only,
-    reads_only,
     refuse_unsafe,
 )
 from pragmatic_ddd_sqlalchemy.schema import validate_schema

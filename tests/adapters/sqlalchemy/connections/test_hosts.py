@@ -12,7 +12,7 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.connections import timeouts
+from pragmatic_ddd_sqlalchemy.backends.postgresql import server as postgresql_server
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from tests.databases import outbox_database, postgresql_engine
 from tests.unit.application.outbox.builders import a_message, eventually, seconds
@@ -82,7 +82,7 @@ def test_the_relay_reaches_the_host_behind_silent_ones(
     ["psycopg", *(pytest.param(one, marks=pytest.mark.slow) for one in ("psycopg2", "asyncpg"))],
 )
 def test_a_command_reaches_the_host_behind_a_silent_one(outbox, silent, driver, monkeypatch):
-    monkeypatch.setattr(timeouts, "_SECONDS_PER_HOST", 2)
+    monkeypatch.setattr(postgresql_server, "_SECONDS_PER_HOST", 2)
     url = url_behind(outbox, driver, silent)
     create = create_async_engine if url.get_dialect().is_async else sa.create_engine
     store = SqlAlchemyOutboxStore(create(url, poolclass=sa.NullPool), outbox.table)

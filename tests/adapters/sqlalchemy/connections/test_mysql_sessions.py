@@ -14,7 +14,13 @@ from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.outbox import current_store_call
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.connections import mysql_sessions, store_pool
+from pragmatic_ddd_sqlalchemy.backends.mysql import (
+    connections as mysql_connections,
+)
+from pragmatic_ddd_sqlalchemy.backends.mysql import (
+    session_settings,
+)
+from pragmatic_ddd_sqlalchemy.connections import store_pool
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
@@ -63,7 +69,7 @@ def results(outbox):
 def clock(monkeypatch):
     """The clock by which a connection is busy or idle."""
     clock = types.SimpleNamespace(now=0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(mysql_sessions, "time", clock)
+    monkeypatch.setattr(session_settings, "time", clock)
     return clock
 
 
@@ -313,7 +319,7 @@ def test_a_rarely_used_connection_stays_open(new_store, clock):
 
 
 def test_an_idle_connection_is_closed_before_its_limit(outbox, new_store, clock, monkeypatch):
-    monkeypatch.setattr(store_pool, "_MYSQL_CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(mysql_connections, "_CHECK_SECONDS", 0.01)
     monkeypatch.setattr(store_pool, "IDLE_SECONDS", 3600)
     session_id = keep_busy(new_store(), dt.timedelta(seconds=600))
 

@@ -12,7 +12,7 @@ from sqlalchemy.util import await_only
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.connections.timeouts import terminate_suspended
+from pragmatic_ddd_sqlalchemy.backends.postgresql.suspension import terminate_suspended
 from pragmatic_ddd_sqlalchemy.store import claims
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
 from tests.adapters.sqlalchemy.outboxes import engine_of

@@ -9,7 +9,8 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.testing.faults import ScriptedPublisher
-from pragmatic_ddd_sqlalchemy.connections.timeouts import _optional, _session_of, _terminate
+from pragmatic_ddd_sqlalchemy.backends.interfaces.server import optional_statements
+from pragmatic_ddd_sqlalchemy.connections.timeouts import _session_of, _terminate
 from tests import servers
 from tests.acceptance.faults.silent_database import MOMENTS, behind_a_gate, play
 from tests.databases import mariadb_engine, outbox_database
@@ -105,7 +106,7 @@ def test_a_session_that_has_reused_the_id_of_a_lost_one_is_not_terminated(outbox
 @pytest.mark.service("mariadb")
 def test_terminating_a_session_that_has_just_ended_logs_no_warning(caplog):
     engine = sa.create_engine(servers.mariadb_url(), poolclass=sa.NullPool)
-    with engine.connect() as connection, _optional(connection, "terminate"):
+    with engine.connect() as connection, optional_statements(connection, "terminate"):
         connection.exec_driver_sql("KILL 2000000000")
 
     assert not caplog.records

@@ -15,7 +15,7 @@ from pragmatic_ddd.ports import Handling
 from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd_local import InMemoryInboxCache
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
-from pragmatic_ddd_sqlalchemy.connections import rollbacks
+from pragmatic_ddd_sqlalchemy.backends.postgresql import rollbacks
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine

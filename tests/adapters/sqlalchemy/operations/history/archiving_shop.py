@@ -7,7 +7,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import delivered, failed
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
-from pragmatic_ddd_sqlalchemy.errors import DDL
+from pragmatic_ddd_sqlalchemy.tables import DDL
 from tests.adapters.sqlalchemy.durable.service import HOUR, Base
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events, finish
 from tests.adapters.sqlalchemy.operations.shop import DEAD, Shop

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
+from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
 
 # Unlike SET SESSION, this takes no round trip, and cannot stay in effect after an error.
 _PREFIX = "SET STATEMENT innodb_snapshot_isolation = OFF FOR "

@@ -24,7 +24,7 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
 from pragmatic_ddd.application.periodic import Reminder
-from pragmatic_ddd_sqlalchemy.connections.sqlite_queue import WriterQueue
+from pragmatic_ddd_sqlalchemy.backends.sqlite.writer_queue import WriterQueue
 
 _logger = logging.getLogger(__name__)
 
@@ -59,13 +59,7 @@ def mark_prepared(engine: sa.Engine) -> None:
 
 
 def take_write_lock(connection: sa.Connection, table: sa.Table | None) -> None:
-    """Lock an unprepared SQLite database until the transaction ends. Others need no call.
-
-    Args:
-        connection: A connection in a transaction.
-        table: An existing table. Without one, a transaction that the application's own listener
-            has begun takes the lock only at its first write.
-    """
+    """See ``ITransactionRules.take_write_lock``."""
     if not is_unprepared(connection.dialect):
         return
     if not _driver(connection).in_transaction:

@@ -11,7 +11,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
-from pragmatic_ddd_sqlalchemy.errors import server_code
+from pragmatic_ddd_sqlalchemy.backends.mysql.errors import number_of
 
 _CANNOT_CONVERT_STRING = 3854
 _HAS_FALLBACK = sa.text("SELECT 1 FROM performance_schema.processlist WHERE id = CONNECTION_ID()")
@@ -20,12 +20,12 @@ _HAS_FALLBACK = sa.text("SELECT 1 FROM performance_schema.processlist WHERE id =
 def query_sessions(
     connection: sa.Connection, query: sa.TextClause, parameters: Mapping[str, object] | None = None
 ) -> "sa.CursorResult[*tuple[Any, ...]]":
-    """Execute a query that may read ``information_schema.processlist``, on any database."""
+    """Execute a query that may read ``information_schema.processlist``."""
     try:
         return connection.execute(query, parameters)
     except DBAPIError as error:
         # A disabled table is empty, so every session would seem to have ended.
-        if server_code(error) != _CANNOT_CONVERT_STRING or not connection.scalar(_HAS_FALLBACK):
+        if number_of(error) != _CANNOT_CONVERT_STRING or not connection.scalar(_HAS_FALLBACK):
             raise
     text = query.text.replace("information_schema.processlist", "performance_schema.processlist")
     return connection.execute(sa.text(text), parameters)

@@ -23,7 +23,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
+from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
 
 _logger = logging.getLogger(__name__)
 

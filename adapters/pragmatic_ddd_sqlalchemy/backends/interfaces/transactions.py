@@ -1,0 +1,95 @@
+"""How a database locks, commits and isolates transactions, including the application's."""
+
+import contextlib
+import re
+from abc import abstractmethod
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.durable.calls import HandlerCall
+from pragmatic_ddd.application.periodic import Reminder
+
+COMMENTS = r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
+_COMMIT = re.compile(rf"{COMMENTS}(?:COMMIT|END)\b", re.IGNORECASE | re.DOTALL)
+
+
+class IRunningStatements(Protocol):
+    """Tracks a handler's statements, so that another thread can end its transaction."""
+
+    @abstractmethod
+    def before_execute(self, connection: sa.Connection, cursor: object, /, *_: object) -> None:
+        """Reject the statement if the call has ended, because its transaction may be gone."""
+
+    @abstractmethod
+    def after_execute(self, *_: object) -> None:
+        """Note the end of a statement."""
+
+    @abstractmethod
+    def roll_back(self) -> None:
+        """End the transaction from another thread."""
+
+    @abstractmethod
+    def interrupt_on_loop(self) -> None:
+        """Interrupt the running statement of an async driver."""
+
+    @abstractmethod
+    def close_interrupted(self) -> None:
+        """Close the unread results that prevent a rollback. Only the handler's thread may."""
+
+
+class ITransactionRules(Protocol):
+    """The defaults suit a database with row locks, and also apply to unsupported ones.
+
+    Attributes:
+        has_concurrent_writers: Whether two transactions can write concurrently.
+        shows_unreplicated_commits: Whether a visible row may be missing on a synchronous standby;
+            see ``connections.replication``.
+        locks_beyond_snapshot: Whether a locking read may return a newer row than the transaction's
+            other reads do.
+        commit_statements: Matches a statement that commits without SQLAlchemy's knowledge.
+    """
+
+    has_concurrent_writers: bool = True
+    shows_unreplicated_commits: bool = False
+    locks_beyond_snapshot: bool = False
+    commit_statements: re.Pattern[str] = _COMMIT
+
+    def driver_commits(self, connection: sa.Connection) -> bool:
+        """Detect autocommit set on the driver, as by ``connect_args={"autocommit": True}``."""
+        return getattr(connection.connection.dbapi_connection, "autocommit", False) is True
+
+    def take_write_lock(self, connection: sa.Connection, table: sa.Table | None) -> None:
+        """Lock the database until the transaction ends, if it has neither row locks nor that one.
+
+        Args:
+            connection: A connection in a transaction.
+            table: An existing table. Without one, a transaction that the application's own listener
+                has begun takes the lock only at its first write.
+        """
+        return
+
+    def reporting_long_lock(
+        self, dialect: sa.Dialect, key: tuple[str, ...], reminder: Reminder
+    ) -> AbstractContextManager[None] | None:
+        """Return a block that warns if a handler keeps the lock of ``take_write_lock`` for long."""
+        return None
+
+    def prefer_read_committed(self, connection: sa.Connection) -> bool:
+        """Use READ COMMITTED for the next transaction, unless the user has chosen a level.
+
+        Returns:
+            ``False`` if it is too late, because a listener has begun that transaction.
+        """
+        return True
+
+    def without_snapshot_conflicts(self, connection: sa.Connection) -> AbstractContextManager[None]:
+        """Let the block's statements lock the latest rows. Blocks must not be nested."""
+        return contextlib.nullcontext()
+
+    def track_statements(
+        self, connection: sa.Connection, call: HandlerCall
+    ) -> IRunningStatements | None:
+        """Return a tracker for a handler's connection, unless closing its socket is enough."""
+        return None

@@ -1,0 +1,55 @@
+"""How MySQL and MariaDB lock, commit and isolate transactions."""
+
+import re
+from contextlib import AbstractContextManager
+
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+
+from pragmatic_ddd_sqlalchemy.backends.connection_options import chosen_isolation_level
+from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import (
+    COMMENTS,
+    ITransactionRules,
+)
+from pragmatic_ddd_sqlalchemy.backends.mysql.errors import number_of
+from pragmatic_ddd_sqlalchemy.backends.mysql.snapshot_isolation import without_snapshot_conflicts
+
+_TRANSACTION_IN_PROGRESS = 1568
+# The common ones among the statements that cause an implicit commit.
+_COMMIT = re.compile(
+    rf"{COMMENTS}(?:COMMIT|BEGIN(?!\s+NOT)|START\s+TRANSACTION|ALTER|RENAME|TRUNCATE|GRANT|REVOKE"
+    r"|(?:LOCK|ANALYZE|OPTIMIZE)\s+TABLES?"
+    r"|(?:CREATE|DROP)(?!\s+(?:OR\s+REPLACE\s+)?(?:TEMPORARY|PREPARE)))\b",
+    re.IGNORECASE | re.DOTALL,
+)
+
+
+class MySqlTransactionRules(ITransactionRules):
+    """The default level is REPEATABLE READ, at which FOR UPDATE still reads the latest row."""
+
+    locks_beyond_snapshot = True
+    commit_statements = _COMMIT
+
+    def driver_commits(self, connection: sa.Connection) -> bool:
+        # In these drivers ``autocommit`` is a setter, and older async adapters hide the getter.
+        get_autocommit = getattr(connection.connection.driver_connection, "get_autocommit", None)
+        if callable(get_autocommit):
+            return bool(get_autocommit())
+        return super().driver_commits(connection)
+
+    def prefer_read_committed(self, connection: sa.Connection) -> bool:
+        if chosen_isolation_level(connection):
+            return True
+        if connection.default_isolation_level != "REPEATABLE READ":  # chosen on the server
+            return True
+        try:
+            # Unlike the execution option, this is a single statement, and needs no reset.
+            connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        except DBAPIError as error:
+            if number_of(error) != _TRANSACTION_IN_PROGRESS:
+                raise
+            return False
+        return True
+
+    def without_snapshot_conflicts(self, connection: sa.Connection) -> AbstractContextManager[None]:
+        return without_snapshot_conflicts(connection)

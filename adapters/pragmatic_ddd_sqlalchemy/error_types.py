@@ -1,0 +1,50 @@
+"""The adapter's exceptions. Applications import them from ``errors``."""
+
+from typing import ClassVar
+
+from sqlalchemy.exc import DontWrapMixin, OperationalError
+
+from pragmatic_ddd.errors import ConcurrencyError, InfrastructureError, OutboxStoreError
+
+
+class RefusedByDatabaseError(OutboxStoreError):
+    """The database rejected the statement and would reject it again. Nothing was changed."""
+
+    retryable: ClassVar[bool] = False
+
+
+class InvalidValueError(OutboxStoreError):
+    """A value of the statement is invalid, so the error does not indicate an outage."""
+
+    retryable: ClassVar[bool] = False
+
+
+class SerializationFailureError(ConcurrencyError, OutboxStoreError):
+    """The database rolled back the transaction in favor of a concurrent one. Safe to retry."""
+
+
+class InsertDisconnectedError(OperationalError, OutboxStoreError):
+    """A session lost its connection while inserting events, before COMMIT. Safe to retry.
+
+    Also SQLAlchemy's error, which callers of ``Session.commit()`` expect for a lost connection.
+    """
+
+
+class ColumnValueError(InfrastructureError, DontWrapMixin):
+    """A value is invalid for its column type.
+
+    If the value was being written or compared, the statement was not sent. If it was being read,
+    the row was not loaded. SQLAlchemy does not wrap this error.
+
+    Attributes:
+        column_type: A description of the values that the column holds.
+        reason: The value and the rule that it violates.
+    """
+
+    def __init__(self, column_type: str, reason: str) -> None:
+        super().__init__(column_type, reason)
+        self.column_type = column_type
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"invalid value for a column of {self.column_type}: {self.reason}"
