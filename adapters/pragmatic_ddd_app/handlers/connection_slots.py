@@ -18,7 +18,9 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app.handlers.concurrency import wait_on_loop
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
+from pragmatic_ddd_sqlalchemy.tables import outbox_message
 
 _SLOW_SECONDS = 1.0
 # The pool's last connection is given away later, because a handler may need a second one to finish.
@@ -40,23 +42,24 @@ class ConnectionSlots:
     """
 
     def __init__(self, engine: sa.Engine, concurrency: Mapping[str, int]) -> None:
-        self._is_sqlite = engine.dialect.name == "sqlite"
+        dialect = outbox_dialect(outbox_message, engine.dialect)
+        self._has_one_writer = not dialect.has_concurrent_writers
         self._is_async = engine.dialect.is_async
         self._subscribers = len(concurrency)
         self._highest_concurrency = max(concurrency.values(), default=0)
         self._wanted = sum(concurrency.values())
         self._recommended = -(-self._wanted * 3 // 2)
         self._capacity = capacity_of(engine) or self._recommended
-        self._limit = 1 if self._is_sqlite else max(1, self._capacity * 2 // 3)
+        self._limit = 1 if self._has_one_writer else max(1, self._capacity * 2 // 3)
         self._share = max(self._limit - self._subscribers + 1, self._limit // 2, 1)
-        self._has_reserves = not self._is_sqlite and self._subscribers <= self._capacity
+        self._has_reserves = not self._has_one_writer and self._subscribers <= self._capacity
         self._held: set[_Slot] = set()
         self._waiting: list[_Slot] = []
         self._lock = threading.Lock()
 
     def problem(self) -> Problem | None:
         """Return a warning if the pool limits the concurrency."""
-        if self._is_sqlite:
+        if self._has_one_writer:
             if self._wanted == self._subscribers:
                 return None
             return warning(

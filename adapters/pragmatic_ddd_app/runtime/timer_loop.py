@@ -25,6 +25,7 @@ from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd.ports.timers import SagaBacklog, TimerBacklog, TimerKind
 from pragmatic_ddd_app.runtime.catching_up import CatchingUp
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.operations.doctor.timer_checks import OVERDUE_AFTER
 from pragmatic_ddd_sqlalchemy.timers.firing import TimerFiring
@@ -141,9 +142,8 @@ class TimerLoop:
     def _next_due(self, within: dt.timedelta) -> dict[TimerKind, dt.timedelta]:
         if not (self._firing.event_types or self._firing.sagas):
             return {}
-        # On other databases, ``single`` would begin a write transaction.
-        is_postgresql = self._timers.store.engine.dialect.name == "postgresql"
-        run = self._transactions.single if is_postgresql else self._transactions.read
+        sql = backend_of(self._timers.store.engine.dialect).timers
+        run = self._transactions.single if sql.polls_in_autocommit else self._transactions.read
         return run(lambda connection: self._firing.next_due(connection, within))
 
     def _poll(self) -> dict[TimerKind, dt.timedelta]:

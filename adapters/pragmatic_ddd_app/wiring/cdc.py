@@ -14,6 +14,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IConfigurationSource, IEventMetrics, OutboxMode
 from pragmatic_ddd_app.wiring.messaging import Messaging
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ def broker_problem(manager: object) -> Problem | None:
 
 def database_problem(store: SqlAlchemyOutboxStore) -> Problem | None:
     """Return why no connector can read this store's database, if so."""
-    if store.engine.dialect.name != "sqlite":
+    if backend_of(store.engine.dialect).cdc is not None:
         return None
     return Problem("change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite", _WAYS_OUT)
 

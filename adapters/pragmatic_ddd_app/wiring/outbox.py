@@ -47,6 +47,7 @@ from pragmatic_ddd_sqlalchemy import (
     make_sqlite_safe,
     outbox_table,
 )
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
@@ -168,7 +169,7 @@ class Wiring:
             separate_pool=True,
             archive=archive,
             notify=OutboxRelayConfig.bind(self.messaging.settings).notify,
-            mode=OutboxMode.RELAY if self.engine.dialect.name == "sqlite" else mode,
+            mode=OutboxMode.RELAY if backend_of(self.engine.dialect).cdc is None else mode,
             largest_record_bytes=cdc.largest_record_bytes(self.messaging.inspected),
         )
         if store.mode is not mode:  # on SQLite it can be tested, but not started

@@ -8,12 +8,17 @@ from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import CdcSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IConnections
+from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IDatabaseChecks
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
+from pragmatic_ddd_sqlalchemy.backends.interfaces.operations import IOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
+from pragmatic_ddd_sqlalchemy.backends.interfaces.read_models import IReadModelSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.rollbacks import IRollbackRules
 from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import ISyntax
+from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import ITransactionRules
+from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import IUserColumns
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -30,6 +35,11 @@ class Backend:
         server: Finds and ends sessions. ``None`` if the database runs inside the process.
         transactions: How it locks, commits and isolates transactions.
         rollbacks: How to notice that it has rolled back a transaction.
+        doctor: The checks of its settings, users and sessions.
+        operations: The parts of an operator's queries.
+        read_models: Identifies and empties the tables of a read model.
+        timers: What differs in setting and polling timers.
+        user_columns: How it treats the application's own columns.
     """
 
     names: tuple[str, ...]
@@ -41,3 +51,8 @@ class Backend:
     server: IServer | None
     transactions: ITransactionRules
     rollbacks: IRollbackRules
+    doctor: IDatabaseChecks
+    operations: IOperationsSql
+    read_models: IReadModelSql
+    timers: TimerSql
+    user_columns: IUserColumns

@@ -32,11 +32,7 @@ from pragmatic_ddd_sqlalchemy.backends.connection_options import (
     reads_only,
 )
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend, is_embedded, transactions_of
-from pragmatic_ddd_sqlalchemy.backends.sqlite.preparation import (
-    begin,
-    prepare_connection,
-    release_locks,
-)
+from pragmatic_ddd_sqlalchemy.backends.sqlite import preparation
 from pragmatic_ddd_sqlalchemy.backends.sqlite.unprepared import (
     is_unprepared,
     mark_prepared,
@@ -141,7 +137,7 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     def prepare(connection: DBAPIConnection, entry: ConnectionPoolEntry, *_: object) -> None:
         if entry.info.get(_PREPARED):
             return
-        prepare_connection(connection, engine.url, busy_timeout)
+        preparation.prepare_connection(connection, engine.url, busy_timeout)
         entry.info[_PREPARED] = True
 
     if not is_unprepared(engine.dialect):
@@ -150,7 +146,7 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     # Without the driver's BEGIN, SQLAlchemy would take every transaction for autocommit.
     engine.dialect.skip_autocommit_rollback = False
     sa.event.listen(engine, "connect", prepare)
-    sa.event.listen(engine, "begin", begin)
+    sa.event.listen(engine, "begin", preparation.begin)
     if in_memory or engine.dialect.is_async:  # open connections cannot be closed here
         sa.event.listen(engine, "checkout", prepare)
     else:
@@ -194,11 +190,7 @@ def is_safe(engine: sa.Engine) -> bool:
 
 def is_in_memory(engine: sa.Engine) -> bool:
     """Return whether the engine uses an in-memory SQLite database."""
-    if engine.dialect.name != "sqlite":
-        return False
-    name = engine.url.database or ""
-    names_memory = "mode=memory" in name or engine.url.query.get("mode") == "memory"
-    return not name or ":memory:" in name or names_memory
+    return preparation.is_in_memory(engine)
 
 
 def has_single_connection(engine: sa.Engine) -> bool:
@@ -419,13 +411,13 @@ def _default_isolation_level(engine: sa.Engine) -> object:
 
 def _is_prepared(engine: sa.Engine) -> bool:
     targets = engine, root_engine(engine)
-    return any(sa.event.contains(target, "begin", begin) for target in targets)
+    return any(sa.event.contains(target, "begin", preparation.begin) for target in targets)
 
 
 def _add_safeguards(engine: sa.Engine) -> None:
     """Set up what a SQLite engine needs whether or not it is prepared."""
     if engine.dialect.statement_compiler is SQLiteCompiler:
         engine.dialect.statement_compiler = ExactSqliteCompiler
-    sa.event.listen(engine, "invalidate", release_locks)
+    sa.event.listen(engine, "invalidate", preparation.release_locks)
     if not is_in_memory(engine):
         fork_gate().hold_while_in_use(engine)

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.operations.status import database_time, utc
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL, index_name
 
 _SAMPLE_ROWS = 100  # at each end of an interval
 _MAX_COUNTED_ROWS = 2000
@@ -55,13 +55,12 @@ def activity(
     """Return the intervals of the ``window`` that ends now, oldest first."""
     now = database_time(connection, table)
     ends = [now - window * (index / intervals) for index in range(intervals, -1, -1)]
-    sent_at, dialect = table.c.sent_at, connection.dialect
+    sent_at = table.c.sent_at
+    sql = backend_of(connection.dialect).operations
     rows = sa.select(table.c.id, table.c.created_at, sent_at).where(
         sa.text("status = 'SENT'"), sent_at > sa.bindparam("start"), sent_at <= sa.bindparam("end")
     )
-    if dialect.name in MYSQL:
-        index = dialect.identifier_preparer.quote(index_name(table, "ended"))
-        rows = rows.with_hint(table, f"FORCE INDEX ({index})".replace("%", "%%"))
+    rows = sql.by_outbox_index(rows, table, "ended", connection.dialect)
     oldest = rows.order_by(sent_at).limit(2 * _SAMPLE_ROWS + 1)
     newest = rows.order_by(sent_at.desc()).limit(_SAMPLE_ROWS)
     counted = rows.with_only_columns(sent_at).order_by(sent_at)
@@ -82,8 +81,7 @@ def activity(
         return sum(one in found for one in ids)
 
     def interval(start: dt.datetime, end: dt.datetime) -> ActivityInterval:
-        zone = dt.UTC if dialect.name == "postgresql" else None
-        bounds = {"start": start.replace(tzinfo=zone), "end": end.replace(tzinfo=zone)}
+        bounds = {"start": sql.comparable_time(start), "end": sql.comparable_time(end)}
         sample = list(connection.execute(oldest, bounds))
         sent, is_estimate = len(sample), False
         if sent > 2 * _SAMPLE_ROWS:

@@ -13,13 +13,13 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports import OutboxMode, OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import successor_id
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
-from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, MYSQL
 from pragmatic_ddd_sqlalchemy.read_models.states import (
     ReadModelPhase,
     ReadModelStatus,
@@ -217,7 +217,7 @@ class EventProgress:
         pending = [row for row in rows if row["status"] == OutboxStatus.PENDING]
         columns = self.store.table.c
         query = sa.select(*columns[column_names(_OutboxRow)]).where(
-            sa.text("hindered = 1" if connection.dialect.name in MYSQL else BLOCKING),
+            sa.text(backend_of(connection.dialect).operations.is_blocking),
             columns.aggregate_type.in_({row["aggregate_type"] for row in pending}),
         )
         ids = {row["aggregate_id"] for row in pending}

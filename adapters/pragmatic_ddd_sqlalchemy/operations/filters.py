@@ -9,7 +9,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL, UNSENT, index_name
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.outbox_indexes import UNSENT
 from pragmatic_ddd_sqlalchemy.rows import truncated
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
@@ -115,13 +116,11 @@ class FilterSql:
     def select(self, where: MessageFilter, *columns: sa.ColumnElement[Any]) -> "sa.Select[Any]":
         """Return a query for columns of the matching rows."""
         query = sa.select(*columns).select_from(self.table).where(*self.conditions(where))
-        if self._is_unsent(where) and self.dialect.name in MYSQL:
-            # For ORDER BY id, the optimizer would scan the primary key, including the SENT rows.
-            suffix = "hindered" if where.statuses == {OutboxStatus.FAILED} else "unsent"
-            index = self.dialect.identifier_preparer.quote(index_name(self.table, suffix))
-            query = query.with_hint(self.table, f"FORCE INDEX ({index})".replace("%", "%%"))
-            query = query.where(sa.text(f"{suffix} = 1"))
-        return query
+        if not self._is_unsent(where):
+            return query
+        suffix = "hindered" if where.statuses == {OutboxStatus.FAILED} else "unsent"
+        sql = backend_of(self.dialect).operations
+        return sql.by_outbox_index(query, self.table, suffix, self.dialect)
 
     def conditions(self, where: MessageFilter) -> Iterator[sa.ColumnElement[bool] | sa.TextClause]:
         """Return the conditions of the WHERE clause."""
@@ -159,5 +158,4 @@ class FilterSql:
 
     def stored(self, instant: dt.datetime) -> dt.datetime:
         """Return a time in the form that the database compares with its columns."""
-        utc = instant.astimezone(dt.UTC)
-        return utc if self.dialect.name == "postgresql" else utc.replace(tzinfo=None)
+        return backend_of(self.dialect).operations.comparable_time(instant.astimezone(dt.UTC))

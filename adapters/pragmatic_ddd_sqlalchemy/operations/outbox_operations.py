@@ -19,6 +19,7 @@ from pragmatic_ddd.application.arguments import (
     of_type,
 )
 from pragmatic_ddd.ports.outbox_message import OutboxEntry, OutboxStatus
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.operations.activity import ActivityInterval, activity
 from pragmatic_ddd_sqlalchemy.operations.error_groups import DeadLetterSummary
 from pragmatic_ddd_sqlalchemy.operations.filters import (
@@ -446,8 +447,7 @@ class OutboxOperations:
         aggregate = table.c["aggregate_type", "aggregate_id"]
         query = sa.select(table.c.id, sa.case((matches, 1), else_=0), *aggregate, table.c.receipt)
         query = query.order_by(table.c.id).with_for_update()
-        for name in ("mysql", "mariadb"):  # a scan would wait for the locks of a claim
-            query = query.with_hint(table, "FORCE INDEX (PRIMARY)", name)
+        query = force_index(query, table, "PRIMARY")  # a scan would wait for the locks of a claim
         changed: dict[int, tuple[str, str]] = {}
 
         def requeue(chosen: Sequence[int]) -> int:

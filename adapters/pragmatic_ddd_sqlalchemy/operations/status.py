@@ -9,8 +9,8 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import names_of
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
-from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, UNSENT
 from pragmatic_ddd_sqlalchemy.rows import utc as utc  # noqa: PLC0414
 from pragmatic_ddd_sqlalchemy.sql import render
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time as database_time  # noqa: PLC0414  # released here
@@ -31,19 +31,6 @@ FROM (
 ) AS h
 ORDER BY h.is_dead DESC, waiting DESC, h.id LIMIT :limit
 """
-_MYSQL_ROWS = {
-    "unsent_rows": "FORCE INDEX ({unsent}) WHERE unsent = 1",
-    "blocking_rows": "FORCE INDEX ({hindered}) WHERE hindered = 1",
-}
-_ROWS = {
-    "postgresql": {"unsent_rows": f"WHERE {UNSENT}", "blocking_rows": f"WHERE {BLOCKING}"},
-    "sqlite": {
-        "unsent_rows": f"INDEXED BY {{unsent}} WHERE {UNSENT}",
-        "blocking_rows": f"INDEXED BY {{hindered}} WHERE {BLOCKING}",
-    },
-    "mysql": _MYSQL_ROWS,
-    "mariadb": _MYSQL_ROWS,
-}
 
 
 @attrs.frozen(kw_only=True)
@@ -111,9 +98,7 @@ def drain_rate(connection: sa.Connection, table: sa.Table) -> float:
 def recent_rate(connection: sa.Connection, times: "sa.Select[Any]", now: dt.datetime) -> float:
     """Return the recent rows per second of a query for one indexed time column."""
     (column,) = times.selected_columns
-    since = now - _RATE_WINDOW
-    if connection.dialect.name != "postgresql":
-        since = since.replace(tzinfo=None)
+    since = backend_of(connection.dialect).operations.comparable_time(now - _RATE_WINDOW)
     recent = times.where(column >= since).order_by(column.desc()).limit(_MAX_RATE_ROWS).subquery()
     totals = sa.select(sa.func.count(), sa.func.min(recent.c[0]))
     count, earliest = connection.execute(totals).one()
@@ -125,7 +110,9 @@ def blocked_aggregates(
     connection: sa.Connection, table: sa.Table, limit: int
 ) -> tuple[int, tuple[BlockedAggregate, ...]]:
     """Return the number of blocked aggregates, and the first ``limit`` of them."""
-    names = _ROWS[connection.dialect.name] | names_of(table, connection.dialect)
+    sql = backend_of(connection.dialect).operations
+    fragments = {"unsent_rows": sql.unsent_rows, "blocking_rows": sql.blocking_rows}
+    names = fragments | names_of(table, connection.dialect)
     heads = render(_BLOCKED, names).execute(connection, {"limit": limit}).all()
     if not heads:
         return 0, ()

@@ -7,6 +7,7 @@ import datetime as dt
 
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.rows import utc
 
@@ -33,7 +34,7 @@ def is_waiting_for_turn(
 ) -> bool:
     """Return whether events are due, while the workers either take turns or are idle."""
     queue = queues.c
-    now = group.now if connection.dialect.name == "postgresql" else group.now.replace(tzinfo=None)
+    now = backend_of(connection.dialect).operations.comparable_time(group.now)
 
     def has_queue(*conditions: sa.ColumnElement[bool]) -> bool:
         query = sa.select(queue.queue_key).where(

@@ -11,6 +11,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, of_type
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerKind
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow, TimerSummary
 from pragmatic_ddd_sqlalchemy.durable.tables import TIMER_INDEX
 from pragmatic_ddd_sqlalchemy.operations.cursors import START, cursor_of, is_after, position_of
@@ -18,7 +19,6 @@ from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.sql import RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
@@ -295,9 +295,7 @@ def select_timers(
         query = query.where(table.c.owner_key == timers.key_of((name, identity)))
     if not _uses_due_index(where):
         return query.where((table.c.kind + "").in_(kinds))
-    for dialect in MYSQL:
-        query = query.with_hint(table, f"FORCE INDEX ({TIMER_INDEX})", dialect)
-    return query.where(table.c.kind.in_(kinds))
+    return force_index(query, table, TIMER_INDEX).where(table.c.kind.in_(kinds))
 
 
 def _uses_due_index(where: TimerFilter) -> bool:

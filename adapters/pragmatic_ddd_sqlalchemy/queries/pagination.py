@@ -32,7 +32,8 @@ from sqlalchemy.sql import operators
 from pragmatic_ddd.application.arguments import check_count, check_type, is_callable, of_type
 from pragmatic_ddd.errors import ScrollPositionError
 from pragmatic_ddd.ports import PageRequest, PageResult, ScrollPosition, ScrollResult, ScrollValue
-from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import is_mariadb
+from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import rounded_key_error
+from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 
 RowT = TypeVar("RowT")
@@ -41,11 +42,6 @@ Condition = sa.ColumnElement[bool]
 
 _NULLS = {operators.nulls_first_op: True, operators.nulls_last_op: False}
 _DIRECTIONS = {operators.desc_op: True, operators.asc_op: False}
-_ROUNDING = frozenset({"round", "truncate", "floor", "ceil", "ceiling"})
-_ROUNDED = (
-    "keys: {} is {} and is rounded when read, so rows would be skipped or repeated: sort by an "
-    "integer or an ExactDecimalType"
-)
 
 AnyRow = sa.Row[Any]
 _Keys = tuple[Any, ...]
@@ -82,7 +78,7 @@ class SortKey:
             element = element.element
         check_type("keys", element, sa.ColumnElement)
         if isinstance(element.type, sa.Float):
-            raise TypeError(_ROUNDED.format(element, "a float"))
+            raise rounded_key_error(element, "a float")
         if nulls_first is None and not (isinstance(element, sa.Column) and not element.nullable):
             raise ValueError(
                 f"keys: {element} may be NULL: add .nulls_first() or .nulls_last(), or sort by a "
@@ -105,15 +101,8 @@ class SortKey:
             TypeError: The key is a ``Numeric`` on SQLite, which stores it as a float, or a quotient
                 on MySQL.
         """
-        kind = self.column.type.dialect_impl(dialect)
-        if dialect.name == "sqlite" and isinstance(kind, sa.Numeric):
-            raise TypeError(_ROUNDED.format(self.column, "a float on SQLite"))
-        if dialect.name == "mysql" and not is_mariadb(dialect) and _divides(self.column):
-            raise TypeError(
-                f"keys: {self.column} contains a quotient or an average, which MySQL rounds when "
-                "it is read, so rows would be skipped or repeated: specify its scale, as in "
-                "cast(key, Numeric(20, 6))"
-            )
+        if backend := find_backend(dialect.name):  # pagination also works on other databases
+            backend.user_columns.check_sort_key(self.column, dialect)
 
     def order_by(self) -> Iterator[sa.ColumnElement[Any]]:
         """Yield portable ``order_by`` arguments.
@@ -145,23 +134,6 @@ class SortKey:
     def literal(self, value: ScrollValue) -> sa.ColumnElement[Any]:
         """Bind a value with the column's type."""
         return sa.literal(value, self.column.type)
-
-
-def _divides(element: object) -> bool:
-    """Return whether an expression contains a division or average without an explicit scale."""
-    if isinstance(element, sa.ColumnClause):  # a subquery's column may wrap an expression
-        return any(_divides(one) for one in element.base_columns if one is not element)
-    if isinstance(element, sa.Select):
-        return any(map(_divides, element.selected_columns))
-    if isinstance(element, sa.Over):
-        return _divides(element.element)
-    if isinstance(element, sa.Cast) or not isinstance(element, sa.ClauseElement):
-        return False
-    function = element.name.lower() if isinstance(element, sa.Function) else None
-    if function in _ROUNDING or isinstance(getattr(element, "type", None), sa.Boolean):
-        return False
-    is_quotient = function == "avg" or getattr(element, "operator", None) is operators.truediv
-    return is_quotient or any(map(_divides, element.get_children()))
 
 
 def _sort_keys(keys: Iterable[sa.SQLColumnExpression[Any]]) -> tuple[SortKey, ...]:

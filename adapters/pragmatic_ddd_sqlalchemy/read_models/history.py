@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.rows import utc
 
@@ -74,9 +74,7 @@ def is_late_start(row_id: int, connection: sa.Connection) -> bool:
 
 
 def _id_increment(connection: sa.Connection) -> int:
-    if connection.dialect.name not in MYSQL:
-        return 1
-    return int(connection.exec_driver_sql("SELECT @@auto_increment_increment").scalar_one())
+    return backend_of(connection.dialect).read_models.id_increment(connection)
 
 
 def unknown_events_problem(model: ReadModel, history: History) -> Problem | None:

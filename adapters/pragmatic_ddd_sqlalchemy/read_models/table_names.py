@@ -5,10 +5,7 @@ from typing import Any, NamedTuple, Self
 
 import sqlalchemy as sa
 
-_SCHEMA_IN_SEARCH_PATH = sa.text("""
-SELECT n.nspname FROM pg_class AS t JOIN pg_namespace AS n ON n.oid = t.relnamespace
-WHERE t.oid = to_regclass(quote_ident(CAST(:name AS text)))
-""")
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 
 
 class TableName(NamedTuple):
@@ -36,8 +33,8 @@ class TableName(NamedTuple):
 
     def _resolved_schema(self, connection: sa.Connection) -> str | None:
         schema = self.schema
-        if schema is None and connection.dialect.name == "postgresql":
-            schema = connection.scalar(_SCHEMA_IN_SEARCH_PATH, {"name": self.name})
+        if schema is None:
+            schema = backend_of(connection.dialect).read_models.find_schema(self.name, connection)
         return schema or connection.dialect.default_schema_name
 
     def __str__(self) -> str:

@@ -12,14 +12,8 @@ from sqlalchemy.orm import class_mapper
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import find_unmapped
-
-# What MySQL and MariaDB round a type to if it has no precision, and the type to use instead.
-_MYSQL_ROUNDING = {
-    "DECIMAL": ("a whole number", "ExactDecimalType(12, 2)"),
-    "NUMERIC": ("a whole number", "ExactDecimalType(12, 2)"),
-    "FLOAT": ("six significant digits", "Double"),
-}
 
 
 def unmapped_fields(saga: type[Saga]) -> list[Problem]:
@@ -30,20 +24,14 @@ def unmapped_fields(saga: type[Saga]) -> list[Problem]:
 
 def rounded_fields(saga: type[Saga], dialect: sa.Dialect) -> Iterator[Problem]:
     """Yield a warning for each number that this database rounds by default."""
-    if dialect.name not in ("mysql", "mariadb"):
-        return
+    user_columns = backend_of(dialect).user_columns
     for name, column in class_mapper(saga, configure=False).columns.items():
         is_stored = isinstance(column, sa.Column)  # a column_property is an expression
         if not is_stored or not isinstance(column.type, sa.Numeric | sa.Float):
             continue
-        type_name = column.type.compile(dialect)
-        if type_name in _MYSQL_ROUNDING:
-            precision, better_type = _MYSQL_ROUNDING[type_name]
-            problem = (
-                f"{saga.__qualname__}.{name} is declared as {type_name} without a precision, "
-                f"which MySQL and MariaDB round to {precision}"
-            )
-            fix = f"use a type such as {better_type}, and alter the column in a migration"
+        if rounding := user_columns.rounding(column, dialect):
+            problem = f"{saga.__qualname__}.{name} is declared as {rounding.description}"
+            fix = f"use a type such as {rounding.better_type}, and alter the column in a migration"
             yield warning(problem, fix)
 
 

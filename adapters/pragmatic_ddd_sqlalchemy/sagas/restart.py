@@ -5,7 +5,6 @@ because that orders the events of the new run after those of the earlier one.
 """
 
 import contextlib
-import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,12 +12,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import MANYTOONE, Mapper, Session, attributes, object_mapper, with_parent
 
 from pragmatic_ddd.domain import Saga
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.session.children import Relationship, is_content
-
-# SQLite takes a name after DEFAULT for a string, unless it is one of these keywords.
-_SQLITE_NAME = re.compile(
-    r'(?!(?:NULL|TRUE|FALSE|CURRENT_(?:DATE|TIME|TIMESTAMP))$)([^\W\d]\w*)|"([^"]*)"', re.IGNORECASE
-)
 
 
 @contextlib.contextmanager
@@ -103,19 +98,7 @@ def _value_if_unset(connection: sa.Connection, column: sa.Column[Any]) -> object
     # The declared text is DDL, which need not be an expression, so the database is asked instead.
     is_declared = isinstance(column.server_default, sa.DefaultClause)
     if is_declared or (column.server_default is not None and column.nullable):
-        is_sqlite = connection.dialect.name == "sqlite"
-        return sa.literal_column(_sqlite_default(connection, column) if is_sqlite else "DEFAULT")
+        user_columns = backend_of(connection.dialect).user_columns
+        return sa.literal_column(user_columns.server_default(column, connection))
     # A required column was filled by a trigger or a listener, which an UPDATE does not run.
     return sa.null() if column.nullable else column
-
-
-def _sqlite_default(connection: sa.Connection, column: sa.Column[Any]) -> str:
-    """Return a column's default as an expression, because SQLite has no ``SET x = DEFAULT``."""
-    table = column.table
-    columns = sa.func.pragma_table_info(table.name, connection.schema_for_object(table))
-    described = columns.table_valued("name", "dflt_value").c
-    query = sa.select(described.dflt_value).where(described.name.collate("NOCASE") == column.name)
-    default = connection.scalar(query) or "NULL"
-    if name := _SQLITE_NAME.fullmatch(default):
-        return "'{}'".format((name[1] or name[2]).replace("'", "''"))
-    return f"({default})"

@@ -20,6 +20,7 @@ from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT, TimerKey, TimerRow
 from pragmatic_ddd_sqlalchemy.durable.tables import TIMER_INDEX
@@ -198,9 +199,7 @@ class TimerFiring:
         )
         if kind is TimerKind.TIMEOUT and self.holds is not None:
             query = query.where(is_not_held(self.timers, self.holds.group))
-        for dialect in ("mysql", "mariadb"):
-            query = query.with_hint(table, f"FORCE INDEX ({TIMER_INDEX})", dialect)
-        return query.order_by(table.c.fire_at)
+        return force_index(query, table, TIMER_INDEX).order_by(table.c.fire_at)
 
     def _lock_due(
         self, connection: sa.Connection, kind: TimerKind, now: dt.datetime

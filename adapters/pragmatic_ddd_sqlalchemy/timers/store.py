@@ -41,11 +41,6 @@ OnApplied = Callable[[sa.Connection, Sequence[TimerChange]], None]
 
 MAX_RETRY_DELAY = dt.timedelta(minutes=1)
 
-_CLOCK = {
-    "postgresql": "SELECT {now}, current_schema()",
-    "mysql": "SELECT {now}, DATABASE()",
-    "sqlite": "SELECT {now}, NULL",
-}
 _BY_KEY = "FROM {table} WHERE owner_key = :owner_key AND name = :name"
 
 
@@ -74,7 +69,9 @@ class TimerRows:
         table = tables.timers
         sql = BatchSql(tables.timers)
         self._location = TableLocation(store.engine, table)
-        self._clock = TableSql(table, _CLOCK)
+        self._clock = TableSql(
+            table, lambda backend: f"SELECT {{now}}, {backend.timers.current_schema}"
+        )
         self._now = TableSql(table, "{now}")
         names = table.c.keys()
         values = " ".join(column.name for column in table.c if not column.primary_key)

@@ -20,6 +20,7 @@ from pragmatic_ddd.application.events.decoding_errors import is_invalid_event
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryId,
     DeliveryMessage,
@@ -28,7 +29,6 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     delivered_message,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
@@ -162,9 +162,7 @@ class TimeoutHolds:
             table.c.created_at <= as_of,
             row_id > sa.bindparam("after"),
         )
-        for dialect in MYSQL:
-            query = query.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", dialect)
-        query = query.order_by(row_id).limit(_IDS_PER_PAGE)
+        query = force_index(query, table, STATUS_INDEX).order_by(row_id).limit(_IDS_PER_PAGE)
 
         def page_after(last_id: int) -> list[_UnfinishedDelivery]:
             return read(

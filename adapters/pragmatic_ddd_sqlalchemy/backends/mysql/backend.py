@@ -1,14 +1,19 @@
 """The parts of the back end for MySQL and MariaDB."""
 
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
+from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
 from pragmatic_ddd_sqlalchemy.backends.mysql.cdc import cdc_sql
 from pragmatic_ddd_sqlalchemy.backends.mysql.connections import MySqlConnections
+from pragmatic_ddd_sqlalchemy.backends.mysql.doctor import MySqlChecks
 from pragmatic_ddd_sqlalchemy.backends.mysql.errors import causes_of
+from pragmatic_ddd_sqlalchemy.backends.mysql.operations import MySqlOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import MySqlDialect
+from pragmatic_ddd_sqlalchemy.backends.mysql.read_models import MySqlReadModelSql
 from pragmatic_ddd_sqlalchemy.backends.mysql.rollbacks import MySqlRollbackRules
 from pragmatic_ddd_sqlalchemy.backends.mysql.server import MySqlServer
 from pragmatic_ddd_sqlalchemy.backends.mysql.syntax import MySqlSyntax
 from pragmatic_ddd_sqlalchemy.backends.mysql.transactions import MySqlTransactionRules
+from pragmatic_ddd_sqlalchemy.backends.mysql.user_columns import MySqlUserColumns
 
 MYSQL = Backend(
     names=("mysql", "mariadb"),
@@ -20,4 +25,9 @@ MYSQL = Backend(
     server=MySqlServer(),
     transactions=MySqlTransactionRules(),
     rollbacks=MySqlRollbackRules(),
+    doctor=MySqlChecks(),
+    operations=MySqlOperationsSql(),
+    read_models=MySqlReadModelSql(),
+    user_columns=MySqlUserColumns(),
+    timers=TimerSql(current_schema="DATABASE()"),
 )

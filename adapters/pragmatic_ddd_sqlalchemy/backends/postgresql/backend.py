@@ -1,14 +1,19 @@
 """The parts of the back end for PostgreSQL."""
 
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
+from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.cdc import cdc_sql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.connections import PostgreSqlConnections
+from pragmatic_ddd_sqlalchemy.backends.postgresql.doctor import PostgreSqlChecks
 from pragmatic_ddd_sqlalchemy.backends.postgresql.errors import causes_of
+from pragmatic_ddd_sqlalchemy.backends.postgresql.operations import PostgreSqlOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.outbox import PostgreSqlDialect
+from pragmatic_ddd_sqlalchemy.backends.postgresql.read_models import PostgreSqlReadModelSql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.rollbacks import PostgreSqlRollbackRules
 from pragmatic_ddd_sqlalchemy.backends.postgresql.server import PostgreSqlServer
 from pragmatic_ddd_sqlalchemy.backends.postgresql.syntax import PostgreSqlSyntax
 from pragmatic_ddd_sqlalchemy.backends.postgresql.transactions import PostgreSqlTransactionRules
+from pragmatic_ddd_sqlalchemy.backends.postgresql.user_columns import PostgreSqlUserColumns
 
 POSTGRESQL = Backend(
     names=("postgresql",),
@@ -20,4 +25,9 @@ POSTGRESQL = Backend(
     server=PostgreSqlServer(),
     transactions=PostgreSqlTransactionRules(),
     rollbacks=PostgreSqlRollbackRules(),
+    doctor=PostgreSqlChecks(),
+    operations=PostgreSqlOperationsSql(),
+    read_models=PostgreSqlReadModelSql(),
+    user_columns=PostgreSqlUserColumns(),
+    timers=TimerSql(current_schema="current_schema()", polls_in_autocommit=True),
 )

@@ -14,6 +14,15 @@ from pragmatic_ddd_sqlalchemy.backends.connection_options import reads_only
 _logger = logging.getLogger(__name__)
 
 
+def is_in_memory(engine: sa.Engine) -> bool:
+    """Return whether the engine uses an in-memory SQLite database."""
+    if engine.dialect.name != "sqlite":
+        return False
+    name = engine.url.database or ""
+    names_memory = "mode=memory" in name or engine.url.query.get("mode") == "memory"
+    return not name or ":memory:" in name or names_memory
+
+
 def prepare_connection(
     connection: DBAPIConnection, url: sa.URL, busy_timeout: dt.timedelta
 ) -> None:

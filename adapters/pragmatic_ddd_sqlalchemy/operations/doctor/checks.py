@@ -5,7 +5,6 @@ import datetime as dt
 import functools
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import attrs
@@ -26,7 +25,9 @@ from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd.ports import IOutboxStore, OutboxMode, PublishPath
-from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory, read_only
+from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IDatabaseChecks
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.connections.engine import read_only
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
@@ -181,7 +182,7 @@ class DatabaseChecks:
             )
         self._why_unreadable = None
         with contextlib.closing(self._pool):
-            if not self._is_file_missing():
+            if not self._database.missing_file(self.store.engine):
                 self.read(lambda _: ())
             return [
                 CheckResult(check=name, skip_reason="skipped on request")
@@ -208,6 +209,10 @@ class DatabaseChecks:
             if is_permission_error(error):
                 raise CheckSkippedError("this user may not read the durable tables") from error
             raise
+
+    @property
+    def _database(self) -> IDatabaseChecks:
+        return backend_of(self.store.engine.dialect).doctor
 
     @property
     def _config(self) -> OutboxRelayConfig:
@@ -237,19 +242,12 @@ class DatabaseChecks:
             with translated(), interruptible(engine):
                 return work(engine)
 
-        if self._is_file_missing():
+        if self._database.missing_file(self.store.engine):
             raise CheckSkippedError("the SQLite file does not exist")
         limited: Any = with_limits(
             cast("IOutboxStore", pool), self._config, NoMetrics(), PublishPath.RELAY
         )
         return cast("T", limited.run(interruptibly))
-
-    def _is_file_missing(self) -> bool:
-        """Return whether connecting would create a SQLite file."""
-        engine = self.store.engine
-        if engine.dialect.name != "sqlite" or is_in_memory(engine) or "uri" in engine.url.query:
-            return False
-        return not Path(engine.url.database or "").exists()
 
     def _all_tables(self) -> Iterator[sa.Table]:
         yield from dict.fromkeys([self.store.table, *self.tables])
@@ -258,8 +256,7 @@ class DatabaseChecks:
                 yield from self.read(_if_exists, table)
 
     def _schema(self) -> Iterator[Problem]:
-        if self._is_file_missing():
-            path = Path(self.store.engine.url.database or "").absolute()
+        if path := self._database.missing_file(self.store.engine):
             yield Problem(f"SQLite file {path} does not exist", f"check the path, or {_CREATE}")
             return
         for table in self._all_tables():
@@ -278,13 +275,15 @@ class DatabaseChecks:
             return [attrs.evolve(problem_of(error, default_fix=_CREATE), fix=_CREATE)]
 
     def _grants(self) -> Iterator[Problem]:
-        yield from self.read(server_checks.read_only_problems)
-        if self.store.engine.dialect.name == "sqlite":
+        yield from self.read(self._database.read_only_problems)
+        server = self._database.server
+        if server is None:
             return
         skipped = None
         for table in self._all_tables():
+            needed = self._privileges(table)
             try:
-                problems = self.read(server_checks.grant_problems, table, self._privileges(table))
+                problems = self.read(server_checks.grant_problems, server, table, needed)
             except CheckSkippedError as error:
                 skipped = skipped or error
                 continue
@@ -293,7 +292,7 @@ class DatabaseChecks:
                     self._why_unreadable = "this consumer's user may not read the outbox table"
                     continue
                 self._why_unreadable = _UNREADABLE
-            if not problems and self._privileges(table):
+            if not problems and needed:
                 problems = self.read(server_checks.row_security_problems, table)
             if table in self.optional_tables and (feature := _NEEDED_WITH.get(table.name)):
                 condition = f", which an application with {feature} needs"

@@ -8,6 +8,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Problem, counted, warning
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.status import database_time
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row
@@ -27,7 +28,7 @@ def unclaimed_rows(
     """Describe the unblocked rows due for ``due_for``, unless a relay worked in ``idle_for``."""
     sql, row = FilterSql(table, connection.dialect), table.c
     now = database_time(connection, table)
-    cutoff = _stored(now - due_for, connection)
+    cutoff = sql.stored(now - due_for)
     is_overdue = sa.and_(row.status != OutboxStatus.FAILED.value, row.due_at <= cutoff)
     aggregates = (
         sql.select(_UNSENT, sa.func.min(sa.case((is_overdue, row.due_at))).label("due_at"))
@@ -40,7 +41,7 @@ def unclaimed_rows(
     if not count:
         return
     # A relay claims the oldest rows first. Sends of newer ones only show an eager publisher.
-    is_recent = row.claimed_at > _stored(now - idle_for, connection)
+    is_recent = row.claimed_at > sql.stored(now - idle_for)
     is_older = row.created_at <= due_at
     in_flight = sql.select(_UNSENT, row.id).where(is_recent, is_older | (row.failures > 0))
     recently = MessageFilter(statuses=[OutboxStatus.SENT], sent_since=now - idle_for)
@@ -49,7 +50,7 @@ def unclaimed_rows(
     for query in (in_flight, drained.where(latest.c.created_at <= due_at)):
         if connection.execute(query.limit(1)).first() is not None:
             return
-    seconds = (_stored(now, connection) - due_at).total_seconds()
+    seconds = (sql.stored(now) - due_at).total_seconds()
     yield (
         f"events of {counted(count, 'aggregate')} are unclaimed or have an expired lease, and the "
         f"oldest has been due for {seconds:.0f} s"
@@ -69,7 +70,8 @@ def retry_problems(
     table: sa.Table, overdue_after: dt.timedelta, connection: sa.Connection
 ) -> Iterator[Problem]:
     """Find old rows whose sends have failed, but that are not dead letters yet."""
-    cutoff = _stored(database_time(connection, table) - overdue_after, connection)
+    now = database_time(connection, table)
+    cutoff = FilterSql(table, connection.dialect).stored(now - overdue_after)
     condition = (table.c.failures > 0) & (table.c.created_at <= cutoff)
     if found := _example(table, _DUE, condition, connection):
         count, message_id, error = found
@@ -149,10 +151,4 @@ def _example(
 
 
 def _size(table: sa.Table, connection: sa.Connection) -> sa.ColumnElement[int]:
-    if connection.dialect.name == "sqlite":
-        return sa.func.length(sa.cast(table.c.payload, sa.LargeBinary))
-    return sa.func.octet_length(table.c.payload)
-
-
-def _stored(instant: dt.datetime, connection: sa.Connection) -> dt.datetime:
-    return instant if connection.dialect.name == "postgresql" else instant.replace(tzinfo=None)
+    return backend_of(connection.dialect).operations.byte_length(table.c.payload)

@@ -12,11 +12,11 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.sagas.handler import EARLY_HEADER
 from pragmatic_ddd_sqlalchemy.sql import as_dicts
@@ -221,8 +221,7 @@ class _Search:
         for where in (timers.c.owner_key.in_(owners), sa.true()):
             yield "timers", timers, sa.select(timers.c.message_id).where(where)
         query = sa.select(deliveries.c.message_id).where(self._is_own(deliveries))
-        for dialect in MYSQL:
-            query = query.with_hint(deliveries, f"FORCE INDEX ({STATUS_INDEX})", dialect)
+        query = force_index(query, deliveries, STATUS_INDEX)
         for statuses in ([*BLOCKING, DeliveryStatus.SKIPPED], [DeliveryStatus.PENDING]):
             chosen = deliveries.c.status.in_([status.value for status in statuses])
             yield "unhandled deliveries", deliveries, query.where(chosen)

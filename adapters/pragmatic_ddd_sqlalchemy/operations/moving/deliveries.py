@@ -15,6 +15,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.selection import FINISHED, UNFINISHED
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewQueue
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, QueueKey, QueueRow, StoredTime
@@ -121,9 +122,7 @@ class DeliveryMove:
         """Wait for handlers that have outlived their lease, whose deliveries may still finish."""
         table = self.tables.deliveries
         # By the primary key, because MySQL would also lock the first row after each range.
-        lock = sa.select(table.c.id).with_for_update()
-        for dialect in ("mysql", "mariadb"):
-            lock = lock.with_hint(table, "FORCE INDEX (PRIMARY)", dialect)
+        lock = force_index(sa.select(table.c.id).with_for_update(), table, "PRIMARY")
         for page in self._pages(self._ids(keys, UNFINISHED)):
             self.connection.execute(lock.where(table.c.id.in_([row["id"] for row in page]))).all()
 

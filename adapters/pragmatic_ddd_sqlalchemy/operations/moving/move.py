@@ -14,6 +14,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.moving.deliveries import DeliveryMove, MergeReport
@@ -41,8 +42,6 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _POLL_SECONDS = 0.5
-# The statistics know nothing of the new name, and each page must be read through an index.
-_DISABLED = ("enable_seqscan", "enable_bitmapscan", "enable_hashjoin", "enable_mergejoin", "jit")
 
 
 @attrs.frozen(kw_only=True)
@@ -138,9 +137,8 @@ class SubscriberMove:
             return plan, MergeReport()
         self._move_registrations(connection, plan)
         self._move_inboxes(connection)
-        if connection.dialect.name == "postgresql":
-            for setting in _DISABLED:
-                connection.exec_driver_sql(f"SET LOCAL {setting} = off")
+        # The statistics know nothing of the new name, and each page must be read through an index.
+        backend_of(connection.dialect).operations.prefer_indexes(connection)
         saga = self._saga(connection) if self.is_saga else None
         if saga:
             saga.run(on_progress)
