@@ -63,6 +63,7 @@ check: $(READY) ## Check lint, formatting, types, import rules, the references i
 	$(BIN)/mypy
 	PYRIGHT_PYTHON_IGNORE_WARNINGS=1 $(BIN)/pyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports --no-cache
+	$(BIN)/python -m tests.database_names
 	$(BIN)/python -m pip check
 
 format: $(READY) ## Format the code and apply the safe fixes
