@@ -26,6 +26,10 @@ from pragmatic_ddd.ports import (
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, read_only
 from pragmatic_ddd_sqlalchemy.backends.connection_options import reads_only
+from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
+    NO_SHORTCUTS,
+    Shortcuts,
+)
 from pragmatic_ddd_sqlalchemy.backends.sqlite.unprepared import is_unprepared
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import translated
@@ -195,8 +199,7 @@ class Transactions:
 
     rows: RecordedRows
     table: sa.Table
-    has_writing_ctes: bool = False  # such statements would read the database's clock
-    uses_mysql_statements: bool = False  # so would these
+    shortcuts: Shortcuts = NO_SHORTCUTS  # they would read the database's clock
     locks_database: bool = False  # reads and writes use the same transaction
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:

@@ -34,6 +34,7 @@ def new_transaction(work: SqlAlchemyUnitOfWork, outbox: sa.Table) -> Iterator[No
             connections.append(connection)
             watch_errors(connection.dialect)
             # On SQLite, a transaction that has already read cannot wait for the lock.
+            connection = connection
             transactions_of(connection.dialect).take_write_lock(connection, outbox)
 
     work.session.expire_on_commit = False

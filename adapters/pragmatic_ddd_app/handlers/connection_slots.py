@@ -18,7 +18,6 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app.handlers.concurrency import wait_on_loop
-from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
 

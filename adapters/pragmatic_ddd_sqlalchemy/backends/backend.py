@@ -8,6 +8,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import CdcSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IConnections
+from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import IDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IDatabaseChecks
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 from pragmatic_ddd_sqlalchemy.backends.interfaces.operations import IOperationsSql
@@ -15,6 +16,10 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
 from pragmatic_ddd_sqlalchemy.backends.interfaces.read_models import IReadModelSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.rollbacks import IRollbackRules
 from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer
+from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
+    NO_SHORTCUTS,
+    Shortcuts,
+)
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import ISyntax
 from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import ITransactionRules
@@ -40,6 +45,8 @@ class Backend:
         read_models: Identifies and empties the tables of a read model.
         timers: What differs in setting and polling timers.
         user_columns: How it treats the application's own columns.
+        deliveries: Its part of the general path for deliveries.
+        shortcuts: Optional ways around that path.
     """
 
     names: tuple[str, ...]
@@ -56,3 +63,5 @@ class Backend:
     read_models: IReadModelSql
     timers: TimerSql
     user_columns: IUserColumns
+    deliveries: IDeliverySql
+    shortcuts: Shortcuts = NO_SHORTCUTS

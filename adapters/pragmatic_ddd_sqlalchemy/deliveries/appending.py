@@ -7,7 +7,7 @@ lock, violates the unique key, and starts again without the events that the firs
 
 import datetime as dt
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import cast
 
 import attrs
@@ -24,26 +24,31 @@ from pragmatic_ddd_sqlalchemy.connections.replication import (
 )
 from pragmatic_ddd_sqlalchemy.deliveries.deduplication import Deduplicator, KnownEvents
 from pragmatic_ddd_sqlalchemy.deliveries.late_copies import LateCopies
-from pragmatic_ddd_sqlalchemy.deliveries.late_events import (
-    first_deliveries,
-    reserved_queues_query,
-    warn_of_late_events,
-)
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.group import Group
+from pragmatic_ddd_sqlalchemy.durable.late_events import (
+    IS_LATER_VERSION,
+    FirstDelivery,
+    ReservedQueue,
+    first_deliveries,
+    warn_of_late_events,
+)
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryMessage,
     DeliveryReference,
+    QueuePosition,
     claimed_positions,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.rows import row_of
 from pragmatic_ddd_sqlalchemy.sql import column_names
-from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchQuery, BatchSql, time_text
 
 _logger = logging.getLogger(__name__)
+
+_LAST_SEQ = "t.tail + b.seq - 1"  # the tail already includes the new deliveries
 
 
 class Appender:
@@ -66,7 +71,7 @@ class Appender:
         queues = BatchSql(tables.queues)
         deliveries = BatchSql(tables.deliveries)
         self._reserve = queues.insert(" ".join(column_names(NewQueue)), or_add_to="tail")
-        self._reserved = reserved_queues_query(tables)
+        self._reserved = _reserved_queues_query(tables)
         self._insert = deliveries.insert(" ".join(column_names(NewDelivery)))
         self._inserted = deliveries.select(DeliveryReference, by="queue_key seq", index=QUEUE_INDEX)
 
@@ -120,6 +125,20 @@ class Appender:
             if group.is_active(request.subscriber):
                 rows.claim(request, time_text(connection, group.now + self._lease))
         return rows
+
+    def possible_ids(self, messages: Sequence[OutboxMessage]) -> Collection[str]:
+        """Return the ids under which the events may already be stored."""
+        return self.deduplicator.possible_ids(messages)
+
+    def read_queues(self, connection: sa.Connection, rows: NewRows) -> Sequence[ReservedQueue]:
+        """Read the queues that the transaction has just reserved."""
+        return self._reserved.fetch(connection, first_deliveries(rows))
+
+    def read_references(
+        self, connection: sa.Connection, positions: Sequence[QueuePosition]
+    ) -> Sequence[DeliveryReference]:
+        """Read the ids of the deliveries that the transaction has just inserted."""
+        return self._inserted.fetch(connection, positions)
 
     def _wait_for_standby_at_commit(self, connection: sa.Connection, group: Group) -> None:
         """Lock a subscription, because workers would take a locked delivery for a running one."""
@@ -216,3 +235,19 @@ def _addressed(registered: Sequence[Registration], addressee: Addressee) -> Sequ
 def _queue_key(group: str, registration: Registration, message: OutboxMessage) -> str:
     scope = message.aggregate if registration.is_ordered else (message.message_id,)
     return hashed_key(group, registration.subscriber, *scope)
+
+
+def _reserved_queues_query(tables: DurableTables) -> BatchQuery[ReservedQueue]:
+    """Return the query that reads the queue of each ``FirstDelivery``."""
+    query = BatchSql(tables.queues, batch_table=tables.deliveries).select(
+        ReservedQueue,
+        by="queue_key",
+        given=" ".join(column_names(FirstDelivery)),
+        computed={"has_later_version": lambda backend: backend.deliveries.has_later_version},
+    )
+    sql = attrs.evolve(
+        query.sql,
+        fragments={"is_later_version": IS_LATER_VERSION, "last_seq": _LAST_SEQ},
+        other_tables={"{deliveries}": tables.deliveries},
+    )
+    return BatchQuery(sql, ReservedQueue)

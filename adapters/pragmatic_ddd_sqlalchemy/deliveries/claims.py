@@ -25,6 +25,7 @@ from pragmatic_ddd.ports.deliveries import (
     ClaimRequest,
     DeliveryStatus,
 )
+from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import QUEUES_PER_WORKER
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import (
     LINE_END,
@@ -58,7 +59,6 @@ from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 _logger = logging.getLogger(__name__)
 
-QUEUES_PER_WORKER = 4
 _LOCKED_WAIT = dt.timedelta(milliseconds=50)
 # A dependency wakes its dependents. They also check by themselves, in case it crashed in between.
 _MIN_DEPENDENCY_WAIT = dt.timedelta(seconds=1)

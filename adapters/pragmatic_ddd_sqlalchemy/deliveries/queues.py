@@ -26,6 +26,7 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryStatus,
 )
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH
+from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import DONE, FENCE
 from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits, report_lost_claim
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import has_place
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import (
@@ -60,20 +61,6 @@ _FIRST = """
 SELECT queue_key, seq, event_type, status, due_at FROM {indexed}
 WHERE queue_key = :queue_key AND seq >= :head ORDER BY seq LIMIT 1
 """
-# FOR UPDATE reads the latest version of `t`, but does not apply to a subquery. Every change that
-# adds a delivery or unblocks one also changes one of these columns.
-_CHECK_SNAPSHOT = """
-SELECT t.queue_key, NOT EXISTS (
-    SELECT 1 FROM {table} AS seen WHERE seen.queue_key = t.queue_key
-        AND seen.head = t.head AND seen.tail = t.tail AND seen.due_at <=> t.due_at
-) AS is_outdated
-FROM {keys} STRAIGHT_JOIN {table} AS t FORCE INDEX (PRIMARY) ON t.queue_key = b.queue_key
-FOR UPDATE /*!80001 OF t */
-"""
-# NOT IN, so that the planner cannot choose the index on the status.
-_FENCE = "takeovers = :takeovers AND status NOT IN ('DONE', 'SKIPPED', 'FAILED')"
-_DONE = """SET status = 'DONE', status_at = {now}, seq = NULL, payload = NULL, headers = NULL,
-    last_error = NULL, traceback = NULL, saga_key = NULL"""
 # A replica that is promoted while it lags gives the lost ids to other deliveries, so a write
 # without the queue's lock also checks the queue and the message. SUBSTR keeps the planner from
 # choosing the queue's index.
@@ -122,9 +109,11 @@ class QueueRows:
         self._find = queues.select(QueueKey, by="queue_key")
         self._reschedule = queues.update("head event_type due_at claimed claim_token")
         self._make_due = queues.update("head due_at claimed claim_token")
-        source = {"keys": queues.source("mysql", "queue_key")}
         self._check_snapshot = BatchQuery(
-            TableSql(tables.queues, {"mysql": _CHECK_SNAPSHOT}, source), _SnapshotCheck
+            TableSql(
+                tables.queues, lambda backend: backend.deliveries.check_snapshot(tables.queues)
+            ),
+            _SnapshotCheck,
         )
         self._postpone = queues.update("due_at")
         self._set_token = queues.update("claim_token")
@@ -143,12 +132,12 @@ class QueueRows:
         self._fail = deliveries.update(
             "status status_at attempts failures is_started due_at last_error traceback saga_key"
         )
-        by_id = f"WHERE {_IS_THIS_DELIVERY} AND {_FENCE}"
-        self._complete = _batch_completion(deliveries)
-        self._complete_one = TableSql(tables.deliveries, f"UPDATE {{table}} {_DONE} {by_id}")
+        by_id = f"WHERE {_IS_THIS_DELIVERY} AND {FENCE}"
+        self._complete = TableSql(tables.deliveries, lambda backend: backend.deliveries.complete_batch(tables.deliveries))
+        self._complete_one = TableSql(tables.deliveries, f"UPDATE {{table}} {DONE} {by_id}")
         self._complete_late = TableSql(
             tables.deliveries,
-            f"UPDATE {{table}} {_DONE}, takeovers = takeovers + 1 WHERE {_IS_THIS_DELIVERY}",
+            f"UPDATE {{table}} {DONE}, takeovers = takeovers + 1 WHERE {_IS_THIS_DELIVERY}",
         )
         self._start = TableSql(
             tables.deliveries, f"UPDATE {{table}} SET is_started = :starts {by_id}"
@@ -535,26 +524,6 @@ class QueueRows:
         return {
             claim: {keys[pair] for pair in pairs if pair in keys} for claim, pairs in wanted.items()
         }
-
-
-def _batch_completion(deliveries: BatchSql) -> TableSql:
-    """Return the statement that marks a batch as DONE, and reads it by the primary key."""
-    columns = "id queue_key message_id"
-    postgresql = deliveries.source("postgresql", columns)
-    sqlite = deliveries.source("sqlite", columns)
-    # IS TRUE keeps the planner from making this a join.
-    is_listed = "(queue_key || message_id IN (SELECT b.queue_key || b.message_id FROM {})) IS TRUE"
-    texts = {
-        "postgresql": f"UPDATE {{table}} {_DONE} "
-        f"WHERE id = ANY (ARRAY(SELECT b.id FROM {postgresql})) "
-        f"AND {is_listed.format(postgresql)} AND {_FENCE}",
-        "mysql": f"UPDATE {deliveries.source('mysql', columns)} "
-        f"STRAIGHT_JOIN {{table}} AS t FORCE INDEX (PRIMARY) ON t.id = b.id {_DONE} "
-        f"WHERE t.queue_key = b.queue_key AND t.message_id = b.message_id AND {_FENCE}",
-        "sqlite": f"UPDATE {{table}} {_DONE} WHERE id IN (SELECT b.id FROM {sqlite}) "
-        f"AND {is_listed.format(sqlite)} AND {_FENCE}",
-    }
-    return TableSql(deliveries.table, texts)
 
 
 def _identity_of(delivery: ClaimedDelivery) -> dict[str, object]:

@@ -23,18 +23,20 @@ from pragmatic_ddd.ports.deliveries import (
     Stored,
     SubscriberBacklog,
 )
+from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
+    IClaimStatement,
+    Polled,
+    StoreParts,
+)
 from pragmatic_ddd_sqlalchemy.backends.selection import force_index, transactions_of
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.claims import Claimer
 from pragmatic_ddd_sqlalchemy.deliveries.deduplication import Deduplicator
-from pragmatic_ddd_sqlalchemy.deliveries.drained_queues import DrainedQueues, may_be_drained
 from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits
 from pragmatic_ddd_sqlalchemy.deliveries.failure_streaks import consecutive_failures
-from pragmatic_ddd_sqlalchemy.deliveries.lone_events import LoneEvents
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair, Wake
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
-from pragmatic_ddd_sqlalchemy.deliveries.single_statements import Polled, SingleStatements
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import Superseder
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
@@ -99,16 +101,11 @@ class SqlAlchemyDeliveryStore:
             lease,
             self._subscriptions.estimated_now,
         )
-        self._statements = (
-            SingleStatements(tables, outbox, group, lease, self._appender)
-            if transactions.has_writing_ctes
-            else None
+        self._shortcuts = transactions.shortcuts.for_store(
+            StoreParts(
+                tables=tables, outbox=outbox, group=group, lease=lease, appender=self._appender
+            )
         )
-        self._lone_events: LoneEvents | None = None
-        self._drained_queues: DrainedQueues | None = None
-        if transactions.uses_mysql_statements:
-            self._lone_events = LoneEvents(tables, outbox, self._appender)
-            self._drained_queues = DrainedQueues(tables)
         self._claimer = Claimer(
             tables,
             self._subscriptions,
@@ -170,8 +167,8 @@ class SqlAlchemyDeliveryStore:
                 plain = [
                     request for request in requests if not (request.latest_only or request.fair_by)
                 ]
-                if self._statements is not None and plain:
-                    claims, unreadable = self._claim_in_one_statement(self._statements, plain)
+                if (statement := self._shortcuts.claim) is not None and plain:
+                    claims, unreadable = self._claim_in_one_statement(statement, plain)
                 elif self._transactions.locks_database:
                     claims = self._read(
                         functools.partial(self._claimer.find_idle, requests=requests)
@@ -299,7 +296,7 @@ class SqlAlchemyDeliveryStore:
     def _store_in_one_statement(
         self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
     ) -> Stored | None:
-        statements = self._statements
+        statements = self._shortcuts.store
         if statements is None or (group := self._expected_group()) is None:
             return None
         try:
@@ -320,13 +317,13 @@ class SqlAlchemyDeliveryStore:
     def _store_in_transaction(
         self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
     ) -> Stored:
-        lone_events = self._lone_events
+        untried = self._shortcuts.store_in_transaction
 
         def store(connection: sa.Connection) -> Stored:
-            nonlocal lone_events
+            nonlocal untried
             # Only in the first attempt. Under MariaDB's snapshot isolation, its upsert fails
             # whenever it has waited for a queue, so it could fail again on a busy one.
-            short_form, lone_events = lone_events, None
+            short_form, untried = untried, None
             stored = None
             if short_form is not None and (group := self._expected_group()) is not None:
                 stored = short_form.store(connection, group, events, requests)
@@ -353,7 +350,7 @@ class SqlAlchemyDeliveryStore:
         return self._appender.append(connection, group, events, requests)
 
     def _claim_in_one_statement(
-        self, statements: SingleStatements, requests: Sequence[ClaimRequest]
+        self, statements: IClaimStatement, requests: Sequence[ClaimRequest]
     ) -> Polled:
         def claim(connection: sa.Connection) -> Polled:
             deadline = self._deadline()
@@ -362,9 +359,9 @@ class SqlAlchemyDeliveryStore:
             return polled
 
         def release_doubtful(connection: sa.Connection, group: Group) -> None:
-            self._queues.reschedule(connection, statements.in_doubt.lock(connection, group))
+            self._queues.reschedule(connection, statements.lock_doubtful(connection, group))
 
-        if statements.in_doubt:
+        if statements.has_doubtful_claims:
             self._write(release_doubtful)
         return self._transactions.single(claim)
 
@@ -388,24 +385,14 @@ class SqlAlchemyDeliveryStore:
             for queue in queues
             if not (queue.result or queue.unmarked or queue.is_probe or queue.keeps_place)
         ]
-        if self._drained_queues is not None:
-            return self._release_drained(self._drained_queues, plain)
-        if self._statements is None or not plain:
+        shortcut = self._shortcuts.release
+        if shortcut is None or not (
+            tried := shortcut.candidates(self._subscriptions.last_read, plain)
+        ):
             return set()
-        return set(
-            self._transactions.single(functools.partial(self._statements.release, queues=plain))
-        )
-
-    def _release_drained(
-        self, statements: DrainedQueues, queues: Sequence[ClaimedQueue]
-    ) -> set[ClaimedQueue]:
-        # Claiming these queues has read or verified their subscriptions.
-        group = self._subscriptions.last_read
-        if group is None or not (finished := may_be_drained(group, queues)):
-            return set()
-        released = self._transactions.single(functools.partial(statements.release, queues=finished))
-        for queue in released:
-            queue.is_drained = True
+        released = self._transactions.single(functools.partial(shortcut.release, queues=tried))
+        for queue, is_drained in released.items():
+            queue.is_drained = is_drained
         return set(released)
 
     def _release(

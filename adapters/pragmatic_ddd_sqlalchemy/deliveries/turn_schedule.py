@@ -23,34 +23,6 @@ from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 _NANOSECONDS = 1e9  # per second
 _HAS_KEY = "consumer_group = :group AND subscriber = :subscriber"
-_BOOK = """
-WITH booked AS (
-    INSERT INTO {table} AS t (consumer_group, subscriber, last_turn_at)
-    VALUES (:group, :subscriber,
-        {now} + make_interval(secs => :earliest) + make_interval(secs => :span))
-    ON CONFLICT (consumer_group, subscriber) DO UPDATE
-    SET last_turn_at = make_interval(secs => :span) + GREATEST(
-        t.last_turn_at + make_interval(secs => :interval), {now} + make_interval(secs => :earliest))
-    WHERE t.last_turn_at + make_interval(secs => :interval)
-        <= {now} + make_interval(secs => :latest)
-    RETURNING last_turn_at
-)
-SELECT (SELECT last_turn_at FROM booked),
-    (SELECT last_turn_at FROM {table}
-        WHERE consumer_group = CAST(:group AS varchar)
-        AND subscriber = CAST(:subscriber AS varchar)),
-    {now}
-"""
-_INSERT = """
-INSERT INTO {table} (consumer_group, subscriber, last_turn_at)
-VALUES (:group, :subscriber, '2000-01-01 00:00:00.000000')
-"""
-_INSERT_OR_LOCK = {
-    "postgresql": _INSERT
-    + "ON CONFLICT (consumer_group, subscriber) DO UPDATE SET subscriber = excluded.subscriber",
-    "mysql": _INSERT + "ON DUPLICATE KEY UPDATE last_turn_at = last_turn_at",
-    "sqlite": _INSERT + "ON CONFLICT DO NOTHING",
-}
 _READ = "SELECT last_turn_at, {now} FROM {table} WHERE {has_key} {for_update}"
 _READ_BURST = """
 SELECT burst_size, steady_interval_ns, even_interval_ns,
@@ -68,8 +40,9 @@ class SqlAlchemyTurnSchedule:
     ) -> None:
         self._transactions = transactions
         self._key = {"group": group, "subscriber": subscriber}
-        self._book = TableSql(table, {"postgresql": _BOOK})
-        self._insert_or_lock = TableSql(table, _INSERT_OR_LOCK)
+        book = transactions.shortcuts.book_turn
+        self._book = None if book is None else TableSql(table, book)
+        self._insert_or_lock = TableSql(table, lambda backend: backend.deliveries.lock_last_turn)
         self._read = TableSql(table, _READ, {"has_key": _HAS_KEY})
         self._update = TableSql(table, _UPDATE, {"has_key": _HAS_KEY})
         self._bursts = burst_table(sa.MetaData(), table.schema)
@@ -101,15 +74,17 @@ class SqlAlchemyTurnSchedule:
         )
 
     def _book_without_burst(self, request: TurnRequest) -> Booking:
-        if self._transactions.has_writing_ctes:
+        if (book := self._book) is not None:
             return self._transactions.single(
-                lambda connection: self._book_in_one_statement(connection, request)
+                lambda connection: self._book_in_one_statement(connection, book, request)
             )
         return self._transactions.write(
             lambda connection: self._book_in_transaction(connection, request)
         )
 
-    def _book_in_one_statement(self, connection: sa.Connection, request: TurnRequest) -> Booking:
+    def _book_in_one_statement(
+        self, connection: sa.Connection, book: TableSql, request: TurnRequest
+    ) -> Booking:
         span = (request.turns - 1) * request.interval
         parameters = {
             **self._key,
@@ -118,7 +93,7 @@ class SqlAlchemyTurnSchedule:
             "earliest": request.earliest,
             "latest": request.latest,
         }
-        statement = self._book.on(connection)
+        statement = book.on(connection)
         sent_at = time.monotonic()
         booked, previous, now = statement.execute(connection, parameters).one()
         clock = ClockReading(utc(now).timestamp(), sent_at, time.monotonic())

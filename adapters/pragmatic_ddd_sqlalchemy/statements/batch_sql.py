@@ -16,7 +16,6 @@ from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.rows import batches
 from pragmatic_ddd_sqlalchemy.sql import RowT, Values, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
-from pragmatic_ddd_sqlalchemy.tables import dialect_named
 
 
 def time_text(connection: sa.Connection, moment: dt.datetime) -> str:
@@ -132,10 +131,6 @@ class BatchSql:
         return self._statement(
             lambda backend: backend.syntax.delete(self.table, key, row_by_row=row_by_row)
         )
-
-    def source(self, kind: str, columns: str) -> str:
-        """Return the batch as a table with the alias ``b``, for one kind of database."""
-        return backend_of(dialect_named(kind)).syntax.batch(self.table, columns)
 
     def _statement(self, text: Callable[[Backend], str]) -> BatchStatement:
         return BatchStatement(TableSql(self.table, text))

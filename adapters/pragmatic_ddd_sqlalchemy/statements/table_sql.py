@@ -14,7 +14,7 @@ from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.sql import Sql, render
 
-Text: TypeAlias = str | Callable[[Backend], str]
+Text: TypeAlias = str | Callable[[Backend], str | None]
 
 _DUPLICATE_CODE = 1062
 
@@ -25,8 +25,8 @@ class TableSql:
 
     Attributes:
         table: The table that replaces ``{table}``.
-        text: The SQL, or a function that gets it from a back end. ``{now}`` is the database time,
-            and ``{for_update}`` locks rows if the database can.
+        text: The SQL, or a function that gets it from a back end, if that has one.
+            ``{now}`` is the database time, and ``{for_update}`` locks rows if the database can.
         fragments: Replacements for other placeholders.
         other_tables: Further tables, by their placeholder.
     """
@@ -35,13 +35,11 @@ class TableSql:
     text: Text | Mapping[str, str]
     fragments: Mapping[str, str] = attrs.field(factory=dict)
     other_tables: Mapping[str, sa.Table] = attrs.field(factory=dict)
-    _cache: dict[str, Sql] = attrs.field(factory=dict, init=False)
+    _cache: dict[str, Sql | None] = attrs.field(factory=dict, init=False)
 
     def is_for(self, connection: sa.Connection) -> bool:
-        """Return whether there is a variant for the connection's database."""
-        return (
-            isinstance(self.text, Mapping) and backend_of(connection.dialect).names[0] in self.text
-        )
+        """Return whether the connection's database has this statement."""
+        return self._for(connection.dialect) is not None
 
     def on(self, connection: sa.Connection) -> Sql:
         """Return the statement for the connection's database.
@@ -49,15 +47,20 @@ class TableSql:
         Raises:
             OutboxSchemaError: The database is not supported.
         """
-        dialect = connection.dialect
-        statement = self._cache.get(dialect.name)
-        if statement is None:
-            statement = self._cache[dialect.name] = self._for(backend_of(dialect))
+        statement = self._cache.get(connection.dialect.name) or self._for(connection.dialect)
+        assert statement is not None  # noqa: S101  # for an optional one, callers check is_for
         return statement
 
-    def _for(self, backend: Backend) -> Sql:
-        given = self.text[backend.names[0]] if isinstance(self.text, Mapping) else self.text
-        text = given if isinstance(given, str) else given(backend)
+    def _for(self, dialect: sa.Dialect) -> Sql | None:
+        if dialect.name not in self._cache:
+            self._cache[dialect.name] = self._build(backend_of(dialect))
+        return self._cache[dialect.name]
+
+    def _build(self, backend: Backend) -> Sql | None:
+        given = self.text.get(backend.names[0]) if isinstance(self.text, Mapping) else self.text
+        text = given(backend) if callable(given) else given
+        if text is None:
+            return None
         syntax = {"now": backend.syntax.now, "for_update": backend.syntax.for_update}
         sql = render(text, {**self.fragments, **syntax, "table": self.table})
         return attrs.evolve(sql, other_tables=self.other_tables)

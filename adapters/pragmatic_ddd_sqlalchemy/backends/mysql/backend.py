@@ -4,6 +4,7 @@ from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
 from pragmatic_ddd_sqlalchemy.backends.mysql.cdc import cdc_sql
 from pragmatic_ddd_sqlalchemy.backends.mysql.connections import MySqlConnections
+from pragmatic_ddd_sqlalchemy.backends.mysql.deliveries import MySqlDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.mysql.doctor import MySqlChecks
 from pragmatic_ddd_sqlalchemy.backends.mysql.errors import causes_of
 from pragmatic_ddd_sqlalchemy.backends.mysql.operations import MySqlOperationsSql
@@ -11,6 +12,7 @@ from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import MySqlDialect
 from pragmatic_ddd_sqlalchemy.backends.mysql.read_models import MySqlReadModelSql
 from pragmatic_ddd_sqlalchemy.backends.mysql.rollbacks import MySqlRollbackRules
 from pragmatic_ddd_sqlalchemy.backends.mysql.server import MySqlServer
+from pragmatic_ddd_sqlalchemy.backends.mysql.shortcuts import SHORTCUTS
 from pragmatic_ddd_sqlalchemy.backends.mysql.syntax import MySqlSyntax
 from pragmatic_ddd_sqlalchemy.backends.mysql.transactions import MySqlTransactionRules
 from pragmatic_ddd_sqlalchemy.backends.mysql.user_columns import MySqlUserColumns
@@ -30,4 +32,6 @@ MYSQL = Backend(
     read_models=MySqlReadModelSql(),
     user_columns=MySqlUserColumns(),
     timers=TimerSql(current_schema="DATABASE()"),
+    deliveries=MySqlDeliverySql(),
+    shortcuts=SHORTCUTS,
 )

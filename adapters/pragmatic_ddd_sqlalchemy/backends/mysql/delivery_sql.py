@@ -1,4 +1,4 @@
-"""MySQL and MariaDB statements for ``deliveries.lone_events`` and ``deliveries.drained_queues``.
+"""MySQL and MariaDB statements for ``lone_events`` and ``drained_queues``.
 
 To store an event, lists are written out with numbered parameters, so a text depends on their
 lengths. A JSON batch of deliveries would need INSERT ... SELECT, which takes a table lock for the
@@ -38,7 +38,7 @@ ON DUPLICATE KEY UPDATE tail = {queues}.tail + b.tail
 _IS_FIRST_SEND = (
     "AND (SELECT o.receipt FROM {outbox} AS o WHERE o.message_id = :message_id) IS NULL"
 )
-# It reads the same delivery as ``deliveries.late_events``, which decides in case of doubt. The key
+# It reads the same delivery as ``durable.late_events``, which decides in case of doubt. The key
 # is a constant here, so MariaDB would sort the whole queue if ORDER BY included it.
 _IS_NOT_LATE = """AND (
     SELECT d.aggregate_version > :aggregate_version AND d.message_id > :message_id

@@ -4,6 +4,7 @@ from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.cdc import cdc_sql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.connections import PostgreSqlConnections
+from pragmatic_ddd_sqlalchemy.backends.postgresql.deliveries import PostgreSqlDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.doctor import PostgreSqlChecks
 from pragmatic_ddd_sqlalchemy.backends.postgresql.errors import causes_of
 from pragmatic_ddd_sqlalchemy.backends.postgresql.operations import PostgreSqlOperationsSql
@@ -11,6 +12,7 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql.outbox import PostgreSqlDialec
 from pragmatic_ddd_sqlalchemy.backends.postgresql.read_models import PostgreSqlReadModelSql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.rollbacks import PostgreSqlRollbackRules
 from pragmatic_ddd_sqlalchemy.backends.postgresql.server import PostgreSqlServer
+from pragmatic_ddd_sqlalchemy.backends.postgresql.single_statements import SHORTCUTS
 from pragmatic_ddd_sqlalchemy.backends.postgresql.syntax import PostgreSqlSyntax
 from pragmatic_ddd_sqlalchemy.backends.postgresql.transactions import PostgreSqlTransactionRules
 from pragmatic_ddd_sqlalchemy.backends.postgresql.user_columns import PostgreSqlUserColumns
@@ -30,4 +32,6 @@ POSTGRESQL = Backend(
     read_models=PostgreSqlReadModelSql(),
     user_columns=PostgreSqlUserColumns(),
     timers=TimerSql(current_schema="current_schema()", polls_in_autocommit=True),
+    deliveries=PostgreSqlDeliverySql(),
+    shortcuts=SHORTCUTS,
 )

@@ -1,7 +1,7 @@
 """PostgreSQL statements that store, claim and release deliveries in one round trip each.
 
 Each is the text of a ``ReplannedSql``. It covers the common case and changes nothing in any other;
-see ``deliveries.single_statements``. Two things differ from a transaction:
+see ``single_statements``. Two things differ from a transaction:
 
 - A statement has one snapshot, but a lock returns the newest version of a row. The deliveries that
   it sees match a locked queue only if that row is ``{unchanged}``.
@@ -9,7 +9,9 @@ see ``deliveries.single_statements``. Two things differ from a transaction:
   input, and ``= ANY (ARRAY[key])`` rules out hash and merge joins.
 """
 
-# Whether the new delivery `b` is late; see ``deliveries.late_events``. The index has the finished
+from pragmatic_ddd_sqlalchemy.durable.late_events import IS_LATER_VERSION
+
+# Whether the new delivery `b` is late; see ``durable.late_events``. The index has the finished
 # deliveries in the order of their storage, which is only roughly their age, so several are read.
 # The planner cannot see the inner limit, and therefore prefers the index to reading and sorting.
 HAS_LATER_VERSION = """(SELECT bool_or({is_later_version}) FROM (
@@ -18,10 +20,6 @@ HAS_LATER_VERSION = """(SELECT bool_or({is_later_version}) FROM (
     (SELECT * FROM {deliveries} WHERE queue_key = b.queue_key ORDER BY seq DESC LIMIT (SELECT 8))
     LIMIT 9
 ) AS d WHERE b.aggregate_version > 0)"""
-IS_LATER_VERSION = (
-    "d.aggregate_version > b.aggregate_version AND d.message_id > b.message_id "
-    "AND d.topic = b.topic AND (d.event_type = b.event_type) IS NOT FALSE"
-)
 
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
@@ -216,3 +214,22 @@ released AS MATERIALIZED (
     SELECT queue_key, true AS is_drained FROM deleted
     UNION ALL SELECT queue_key, false FROM rescheduled
 )"""
+
+BOOK_TURN = """
+WITH booked AS (
+    INSERT INTO {table} AS t (consumer_group, subscriber, last_turn_at)
+    VALUES (:group, :subscriber,
+        {now} + make_interval(secs => :earliest) + make_interval(secs => :span))
+    ON CONFLICT (consumer_group, subscriber) DO UPDATE
+    SET last_turn_at = make_interval(secs => :span) + GREATEST(
+        t.last_turn_at + make_interval(secs => :interval), {now} + make_interval(secs => :earliest))
+    WHERE t.last_turn_at + make_interval(secs => :interval)
+        <= {now} + make_interval(secs => :latest)
+    RETURNING last_turn_at
+)
+SELECT (SELECT last_turn_at FROM booked),
+    (SELECT last_turn_at FROM {table}
+        WHERE consumer_group = CAST(:group AS varchar)
+        AND subscriber = CAST(:subscriber AS varchar)),
+    {now}
+"""

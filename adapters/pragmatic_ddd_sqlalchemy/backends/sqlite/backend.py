@@ -3,6 +3,7 @@
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
 from pragmatic_ddd_sqlalchemy.backends.sqlite.connections import SqliteConnections
+from pragmatic_ddd_sqlalchemy.backends.sqlite.deliveries import SqliteDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.sqlite.doctor import SqliteChecks
 from pragmatic_ddd_sqlalchemy.backends.sqlite.errors import causes_of
 from pragmatic_ddd_sqlalchemy.backends.sqlite.operations import SqliteOperationsSql
@@ -28,4 +29,5 @@ SQLITE = Backend(
     read_models=SqliteReadModelSql(),
     user_columns=SqliteUserColumns(),
     timers=TimerSql(current_schema="NULL"),
+    deliveries=SqliteDeliverySql(),
 )

@@ -181,8 +181,8 @@ def test_statements_of_an_application_for_a_lone_event(engine, database):
 
 @on_every_database
 def test_a_claim_ends_at_the_byte_limit(new_store, engine, monkeypatch):
-    for module in ("claims", "single_statements"):
-        monkeypatch.setattr(f"pragmatic_ddd_sqlalchemy.deliveries.{module}.MAX_CLAIM_BYTES", 1000)
+    for module in ("deliveries.claims", "backends.postgresql.single_statements"):
+        monkeypatch.setattr(f"pragmatic_ddd_sqlalchemy.{module}.MAX_CLAIM_BYTES", 1000)
     store = new_store(engine)
     store.store(events("a1", payload=f'"{"x" * 5000}"'.encode()))
     store.store(events("a2 a3 a4", payload=f'"{"é" * 300}"'.encode()))

@@ -29,10 +29,8 @@ def hang(shop, monkeypatch):
     shop.store.store(events("a1 a2"))
     token = claim_tokens.new_claim_token(dt.datetime.now(dt.UTC) - HOUR)
     with monkeypatch.context() as patch:
-        for module in ("claims", "single_statements"):
-            patch.setattr(
-                f"pragmatic_ddd_sqlalchemy.deliveries.{module}.new_claim_token", lambda _: token
-            )
+        for module in ("deliveries.claims", "backends.postgresql.single_statements"):
+            patch.setattr(f"pragmatic_ddd_sqlalchemy.{module}.new_claim_token", lambda _: token)
         (queue,) = claim(shop.store)
     shop.store.complete(queue.deliveries[:1])
 

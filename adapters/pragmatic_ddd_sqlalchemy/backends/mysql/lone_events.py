@@ -16,21 +16,21 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import ClaimRequest, Stored
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
+    IAppender,
+)
 from pragmatic_ddd_sqlalchemy.backends.mysql import delivery_sql
 from pragmatic_ddd_sqlalchemy.backends.mysql.delivery_sql import SUBSCRIPTION_COLUMNS, numbered
-from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
-from pragmatic_ddd_sqlalchemy.deliveries.late_events import (
-    first_deliveries,
-    reserved_queues_query,
+from pragmatic_ddd_sqlalchemy.backends.mysql.syntax import MySqlSyntax
+from pragmatic_ddd_sqlalchemy.durable.group import Group
+from pragmatic_ddd_sqlalchemy.durable.late_events import (
     warn_of_late_events,
 )
-from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, QueuePosition
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import as_json
 from pragmatic_ddd_sqlalchemy.sql import Sql, column_names, render
-from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 # Each number of subscriptions has its own statements, whose length grows with it.
@@ -40,7 +40,7 @@ _MAX_SUBSCRIPTIONS = 32
 class LoneEvents:
     """Inserts the deliveries of one event in the caller's transaction. Thread-safe."""
 
-    def __init__(self, tables: DurableTables, outbox: sa.Table | None, appender: Appender) -> None:
+    def __init__(self, tables: DurableTables, outbox: sa.Table | None, appender: IAppender) -> None:
         self._appender = appender
         self._tables = {
             "{subscriptions}": tables.subscriptions,
@@ -51,10 +51,6 @@ class LoneEvents:
             self._tables["{outbox}"] = outbox
         self._reserve_sql = functools.cache(self._build_reserve_sql)
         self._insert_sql = functools.cache(self._build_insert_sql)
-        self._reserved = reserved_queues_query(tables)
-        self._inserted = BatchSql(tables.deliveries).select(
-            DeliveryReference, by="queue_key seq", index=QUEUE_INDEX
-        )
 
     def store(
         self,
@@ -82,7 +78,7 @@ class LoneEvents:
             tails = {key: queue["tail"] for key, queue in rows.queues.items()}
             tokens = {key: queue["claim_token"] for key, queue in rows.queues.items()}
         else:
-            queues = self._reserved.fetch(connection, first_deliveries(rows))
+            queues = self._appender.read_queues(connection, rows)
             warn_of_late_events(rows, queues)  # a later one may have held the lock meanwhile
             tails = {queue["queue_key"]: queue["tail"] for queue in queues}
             tokens = {queue["queue_key"]: queue["claim_token"] for queue in queues}
@@ -98,7 +94,7 @@ class LoneEvents:
         subscriptions = _subscriptions_for(group, message.event_type)
         if len(subscriptions) > _MAX_SUBSCRIPTIONS:
             return 0
-        possible_ids = self._appender.deduplicator.possible_ids([message])
+        possible_ids = self._appender.possible_ids([message])
         parameters = {
             "batch": as_json(list(rows.queues.values())),
             "group": group.name,
@@ -127,7 +123,7 @@ class LoneEvents:
                 {"id": result.lastrowid, "queue_key": claimed_keys[0], "message_id": message_id}
             ]
         positions = [QueuePosition(queue_key=key, seq=0) for key in claimed_keys]
-        return self._inserted.fetch(connection, positions)
+        return self._appender.read_references(connection, positions)
 
     def _build_reserve_sql(self, queue_count: int, subscription_count: int, id_count: int) -> Sql:
         columns = column_names(NewQueue)
@@ -139,7 +135,7 @@ class LoneEvents:
             has_outbox="{outbox}" in self._tables,
         )
         fragments = {
-            "new_queues": BatchSql(self._tables["{queues}"]).source("mysql", " ".join(columns)),
+            "new_queues": MySqlSyntax().batch(self._tables["{queues}"], " ".join(columns)),
             "message_index": MESSAGE_INDEX,
             "queue_index": QUEUE_INDEX,
         }

@@ -15,31 +15,17 @@ import logging
 import re
 from collections.abc import Sequence
 
-import attrs
-
 from pragmatic_ddd.ports.message_headers import OCCURRED_AT
-from pragmatic_ddd_sqlalchemy.backends.postgresql.delivery_sql import (
-    HAS_LATER_VERSION,
-    IS_LATER_VERSION,
-)
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import QueuePosition, QueueRow
-from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
-from pragmatic_ddd_sqlalchemy.sql import column_names
-from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchQuery, BatchSql
 
 _logger = logging.getLogger(__name__)
 
+IS_LATER_VERSION = (
+    "d.aggregate_version > b.aggregate_version AND d.message_id > b.message_id "
+    "AND d.topic = b.topic AND (d.event_type = b.event_type) IS NOT FALSE"
+)
 _UUID7_START = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-")
-
-_LAST_SEQ = "t.tail + b.seq - 1"  # the tail already includes the new deliveries
-# In MySQL and SQLite, NULL sorts first and an index ends with the row id. So this reads the last
-# unfinished delivery, or else the last finished one. MySQL sorts the whole queue if ORDER BY
-# omits a column of the index, or if there is a condition on seq.
-_HAS_LATER_VERSION = """b.aggregate_version IS NOT NULL AND (
-    SELECT {is_later_version} FROM {deliveries} AS d {index} WHERE d.queue_key = b.queue_key
-    ORDER BY d.queue_key DESC, d.seq DESC, d.id DESC LIMIT 1
-)"""
 
 
 class FirstDelivery(QueuePosition):
@@ -55,27 +41,6 @@ class ReservedQueue(QueueRow):
     """A queue that is being appended to, and the result of the check."""
 
     has_later_version: bool | None
-
-
-def reserved_queues_query(tables: DurableTables) -> BatchQuery[ReservedQueue]:
-    """Return the query that reads the queue of each ``FirstDelivery``."""
-    checks = {
-        "postgresql": HAS_LATER_VERSION,
-        "mysql": _HAS_LATER_VERSION.replace("{index}", f"FORCE INDEX ({QUEUE_INDEX})"),
-        "sqlite": _HAS_LATER_VERSION.replace("{index}", f"INDEXED BY {QUEUE_INDEX}"),
-    }
-    query = BatchSql(tables.queues, batch_table=tables.deliveries).select(
-        ReservedQueue,
-        by="queue_key",
-        given=" ".join(column_names(FirstDelivery)),
-        computed={"has_later_version": lambda backend: checks[backend.names[0]]},
-    )
-    sql = attrs.evolve(
-        query.sql,
-        fragments={"is_later_version": IS_LATER_VERSION, "last_seq": _LAST_SEQ},
-        other_tables={"{deliveries}": tables.deliveries},
-    )
-    return BatchQuery(sql, ReservedQueue)
 
 
 def first_deliveries(rows: NewRows) -> list[FirstDelivery]:

@@ -8,7 +8,7 @@ or a race. Given the claims on the events' outbox rows, the store also marks tho
 import datetime as dt
 import itertools
 from collections.abc import Collection, Sequence
-from typing import NamedTuple, NotRequired, TypedDict
+from typing import NotRequired, TypedDict
 
 import attrs
 import sqlalchemy as sa
@@ -20,20 +20,31 @@ from pragmatic_ddd.ports.deliveries import (
     Claim,
     ClaimedQueue,
     ClaimRequest,
-    Stored,
 )
-from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
+from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import QUEUES_PER_WORKER
+from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
+    Appended,
+    DeliveryShortcuts,
+    IAppender,
+    Polled,
+    Shortcuts,
+    StoreParts,
+)
 from pragmatic_ddd_sqlalchemy.backends.postgresql import delivery_sql
+from pragmatic_ddd_sqlalchemy.backends.postgresql.deliveries import suspension_marker
+from pragmatic_ddd_sqlalchemy.backends.postgresql.doubtful_claims import DoubtfulClaims
 from pragmatic_ddd_sqlalchemy.backends.postgresql.replanned_sql import ReplannedSql
-from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
-from pragmatic_ddd_sqlalchemy.deliveries.claims import QUEUES_PER_WORKER
-from pragmatic_ddd_sqlalchemy.deliveries.doubtful_claims import DoubtfulClaims
-from pragmatic_ddd_sqlalchemy.deliveries.late_events import first_deliveries, late_in_batch
-from pragmatic_ddd_sqlalchemy.deliveries.transactions import suspension_marker
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.group import Group
+from pragmatic_ddd_sqlalchemy.durable.late_events import first_deliveries, late_in_batch
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery
-from pragmatic_ddd_sqlalchemy.durable.rows import ClaimRow, DeliveryReference, claimed_delivery
+from pragmatic_ddd_sqlalchemy.durable.rows import (
+    ClaimRow,
+    DeliveryReference,
+    QueueRow,
+    claimed_delivery,
+)
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.rows import as_json, fence_of
 from pragmatic_ddd_sqlalchemy.sql import column_names, render
@@ -66,30 +77,6 @@ class _ReleaseRow(TypedDict):
     is_drained: bool
 
 
-class Appended(NamedTuple):
-    """The result of the store statement.
-
-    Attributes:
-        stored: The new deliveries.
-        marked: The events' outbox claims, if all of their rows were marked as sent.
-    """
-
-    stored: Stored
-    marked: Sequence[OutboxClaim]
-
-
-class Polled(NamedTuple):
-    """The result of the claim statement.
-
-    Attributes:
-        claims: By subscriber. Those that are missing need a transaction.
-        unreadable: Claimed queues that must be released, so that a transaction can examine them.
-    """
-
-    claims: dict[str, Claim]
-    unreadable: list[ClaimedQueue]
-
-
 class SingleStatements:
     """The statements of one consumer group. They need no transaction. Thread-safe."""
 
@@ -99,12 +86,12 @@ class SingleStatements:
         outbox: sa.Table | None,
         group: str,
         lease: dt.timedelta,
-        appender: Appender,
+        appender: IAppender,
     ) -> None:
         self._group = group
         self._lease = lease
         self._appender = appender
-        self.in_doubt = DoubtfulClaims(tables.queues, lease)
+        self._in_doubt = DoubtfulClaims(tables.queues, lease)
         named_tables = {
             "{subscriptions}": tables.subscriptions,
             "{queues}": tables.queues,
@@ -165,7 +152,7 @@ class SingleStatements:
             "group": self._group,
             "subscriptions": _subscriptions_for(group, event_types),
             "event_types": as_json(list(event_types)),
-            "message_ids": as_json(list(self._appender.deduplicator.possible_ids(messages))),
+            "message_ids": as_json(list(self._appender.possible_ids(messages))),
             "queues": as_json(list(rows.queues.values())),
             "deliveries": as_json(rows.deliveries),
             "first": as_json(first_deliveries(rows)),
@@ -179,12 +166,24 @@ class SingleStatements:
             parameters["receipt"] = STORED_RECEIPT
             for claim in claims:
                 claim.may_be_marked = True
-        with self.in_doubt.watching(rows.claim_token):
+        with self._in_doubt.watching(rows.claim_token):
             found = statement.fetch(connection, parameters)
         if not found[0]["is_stored"]:
             return None
         stored = rows.result(row for row in found if row["queue_key"])
         return Appended(stored, claims if found[0].get("marked_count") == len(claims) else ())
+
+    @property
+    def has_doubtful_claims(self) -> bool:
+        return bool(self._in_doubt)
+
+    def lock_doubtful(self, connection: sa.Connection, group: Group) -> Sequence[QueueRow]:
+        return self._in_doubt.lock(connection, group)
+
+    def candidates(
+        self, group: Group | None, queues: Sequence[ClaimedQueue]
+    ) -> Sequence[ClaimedQueue]:
+        return queues
 
     def claim(
         self, connection: sa.Connection, requests: Sequence[ClaimRequest], now: dt.datetime
@@ -206,7 +205,7 @@ class SingleStatements:
             "claim_token": token,
             "lease": self._lease.total_seconds(),
         }
-        with self.in_doubt.watching(token):
+        with self._in_doubt.watching(token):
             rows = self._claim.fetch(connection, parameters)
         rows.sort(key=lambda row: (row["subscriber"], row["place"], row["seq"]))
         polled = Polled({}, [])
@@ -221,21 +220,25 @@ class SingleStatements:
 
     def release(
         self, connection: sa.Connection, queues: Sequence[ClaimedQueue]
-    ) -> list[ClaimedQueue]:
-        """Release queues that have no result to record, and return those that it has released."""
+    ) -> dict[ClaimedQueue, bool]:
         by_key = {queue.key: queue for queue in queues}
         batch = [
             {"queue_key": key, "claim_token": queue.claim_token, "subscriber": queue.subscriber}
             for key, queue in by_key.items()
         ]
         parameters = {"group": self._group, "batch": as_json(batch)}
-        released = []
-        for row in self._release.fetch(connection, parameters):
-            if row["queue_key"] is not None:
-                queue = by_key[row["queue_key"]]
-                queue.is_drained = row["is_drained"]
-                released.append(queue)
-        return released
+        rows = self._release.fetch(connection, parameters)
+        return {by_key[key]: row["is_drained"] for row in rows if (key := row["queue_key"])}
+
+
+def _for_store(parts: StoreParts) -> DeliveryShortcuts:
+    statements = SingleStatements(
+        parts.tables, parts.outbox, parts.group, parts.lease, parts.appender
+    )
+    return DeliveryShortcuts(store=statements, claim=statements, release=statements)
+
+
+SHORTCUTS = Shortcuts(for_store=_for_store, book_turn=delivery_sql.BOOK_TURN)
 
 
 def _source(table: str, parameter: str) -> str:

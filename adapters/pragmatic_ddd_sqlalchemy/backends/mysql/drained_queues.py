@@ -13,50 +13,50 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
 from pragmatic_ddd_sqlalchemy.backends.mysql import delivery_sql
+from pragmatic_ddd_sqlalchemy.backends.mysql.syntax import MySqlSyntax
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import as_json
-from pragmatic_ddd_sqlalchemy.sql import as_dicts
-from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
-from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.sql import Sql, as_dicts, render
 
 
 class DrainedQueues:
     """The two statements. They wait for no locked queue. Thread-safe."""
 
     def __init__(self, tables: DurableTables) -> None:
-        queues = BatchSql(tables.queues)
-        fragments = {
-            "claims": queues.source("mysql", "queue_key claim_token"),
-            "drained": queues.source("mysql", "queue_key claim_token head tail"),
+        syntax = MySqlSyntax()
+        names: dict[str, str | sa.Table] = {
+            "claims": syntax.batch(tables.queues, "queue_key claim_token"),
+            "drained": syntax.batch(tables.queues, "queue_key claim_token head tail"),
             "queue_index": QUEUE_INDEX,
+            "table": tables.queues,
         }
-        self._find = TableSql(
-            tables.queues,
-            {"mysql": delivery_sql.FIND_DRAINED},
-            fragments,
-            other_tables={"{deliveries}": tables.deliveries},
-        )
-        self._delete = TableSql(tables.queues, {"mysql": delivery_sql.DELETE_DRAINED}, fragments)
+        find = render(delivery_sql.FIND_DRAINED, names)
+        self._find = Sql(find.text, tables.queues, {"{deliveries}": tables.deliveries})
+        self._delete = render(delivery_sql.DELETE_DRAINED, names)
+
+    def candidates(
+        self, group: Group | None, queues: Sequence[ClaimedQueue]
+    ) -> Sequence[ClaimedQueue]:
+        # Claiming these queues has read or verified their subscriptions.
+        return [] if group is None else _may_be_drained(group, queues)
 
     def release(
         self, connection: sa.Connection, queues: Sequence[ClaimedQueue]
-    ) -> list[ClaimedQueue]:
+    ) -> dict[ClaimedQueue, bool]:
         """Delete drained queues, and return them. The caller must release all others."""
         claims = [{"queue_key": queue.key, "claim_token": queue.claim_token} for queue in queues]
-        drained = as_dicts(
-            self._find.on(connection).execute(connection, {"batch": as_json(claims)})
-        )
+        drained = as_dicts(self._find.execute(connection, {"batch": as_json(claims)}))
         if not drained:
-            return []
+            return {}
         parameters = {"batch": as_json(drained), "count": len(drained)}
-        if self._delete.on(connection).execute(connection, parameters).rowcount < len(drained):
-            return []  # it is unknown which ones remain, and releasing a deleted one does nothing
+        if self._delete.execute(connection, parameters).rowcount < len(drained):
+            return {}  # it is unknown which ones remain, and releasing a deleted one does nothing
         deleted = {(row["queue_key"], row["claim_token"]) for row in drained}
-        return [queue for queue in queues if (queue.key, queue.claim_token) in deleted]
+        return {queue: True for queue in queues if (queue.key, queue.claim_token) in deleted}
 
 
-def may_be_drained(group: Group, queues: Sequence[ClaimedQueue]) -> list[ClaimedQueue]:
+def _may_be_drained(group: Group, queues: Sequence[ClaimedQueue]) -> list[ClaimedQueue]:
     """Return the claims that have finished all their deliveries, and need wake no dependent."""
     dependents = group.dependents()
     return [

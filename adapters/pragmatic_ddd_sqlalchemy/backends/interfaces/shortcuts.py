@@ -1,0 +1,156 @@
+"""Optional ways to store, claim and release deliveries in fewer round trips.
+
+A shortcut handles the common case, and changes nothing in any other. The store then takes the
+general path, which is the same on every database.
+"""
+
+import datetime as dt
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple, Protocol
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.deliveries import Claim, ClaimedQueue, ClaimRequest, Stored
+from pragmatic_ddd.ports.outbox_claim import OutboxClaim
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.durable.group import Group
+from pragmatic_ddd_sqlalchemy.durable.late_events import ReservedQueue
+from pragmatic_ddd_sqlalchemy.durable.new_rows import NewRows
+from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, QueuePosition, QueueRow
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+
+
+class Appended(NamedTuple):
+    """The result of the store statement.
+
+    Attributes:
+        stored: The new deliveries.
+        marked: The events' outbox claims, if all of their rows were marked as sent.
+    """
+
+    stored: Stored
+    marked: Sequence[OutboxClaim]
+
+
+class Polled(NamedTuple):
+    """The result of the claim statement.
+
+    Attributes:
+        claims: By subscriber. Those that are missing need a transaction.
+        unreadable: Claimed queues that must be released, so that a transaction can examine them.
+    """
+
+    claims: dict[str, Claim]
+    unreadable: list[ClaimedQueue]
+
+
+class IAppender(Protocol):
+    """The steps of the general path that shortcuts share; see ``deliveries.appending``."""
+
+    def new_rows(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+        *,
+        assume_new: bool,
+    ) -> NewRows: ...
+
+    def possible_ids(self, messages: Sequence[OutboxMessage]) -> Collection[str]: ...
+
+    def read_queues(self, connection: sa.Connection, rows: NewRows) -> Sequence[ReservedQueue]: ...
+
+    def read_references(
+        self, connection: sa.Connection, positions: Sequence[QueuePosition]
+    ) -> Sequence[DeliveryReference]: ...
+
+
+class IStoreStatement(Protocol):
+    """Stores new events without a transaction, if the subscriptions are as expected."""
+
+    def store(
+        self,
+        connection: sa.Connection,
+        expected: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+    ) -> Appended | None: ...
+
+
+class IShortStore(Protocol):
+    """Stores new events in the caller's transaction, if the subscriptions are as expected."""
+
+    def store(
+        self,
+        connection: sa.Connection,
+        expected: Group,
+        events: Sequence[ReceivedEvent],
+        requests: Sequence[ClaimRequest],
+    ) -> Stored | None: ...
+
+
+class IClaimStatement(Protocol):
+    """Claims without a transaction, so the server may commit a claim whose response is lost."""
+
+    @property
+    def has_doubtful_claims(self) -> bool: ...
+
+    def lock_doubtful(self, connection: sa.Connection, group: Group) -> Sequence[QueueRow]: ...
+
+    def claim(
+        self, connection: sa.Connection, requests: Sequence[ClaimRequest], now: dt.datetime
+    ) -> Polled: ...
+
+
+class IReleaseStatement(Protocol):
+    """Releases queues that have no result to record, without a transaction."""
+
+    def candidates(
+        self, group: Group | None, queues: Sequence[ClaimedQueue]
+    ) -> Sequence[ClaimedQueue]:
+        """Return the queues that are worth trying, given the subscriptions as last read."""
+
+    def release(
+        self, connection: sa.Connection, queues: Sequence[ClaimedQueue]
+    ) -> dict[ClaimedQueue, bool]:
+        """Return the queues that it has released, and whether each was drained."""
+
+
+@attrs.frozen(kw_only=True)
+class DeliveryShortcuts:
+    """The shortcuts of one delivery store."""
+
+    store: IStoreStatement | None = None
+    store_in_transaction: IShortStore | None = None
+    claim: IClaimStatement | None = None
+    release: IReleaseStatement | None = None
+
+
+@attrs.frozen(kw_only=True)
+class StoreParts:
+    """What a delivery store provides for its shortcuts; see ``SqlAlchemyDeliveryStore``."""
+
+    tables: DurableTables
+    outbox: sa.Table | None
+    group: str
+    lease: dt.timedelta
+    appender: IAppender
+
+
+@attrs.frozen(kw_only=True)
+class Shortcuts:
+    """A database's shortcuts. They read its clock, so a store with another clock uses none.
+
+    Attributes:
+        for_store: Returns those for a new delivery store.
+        book_turn: Books the turn of a rate limit in one statement.
+    """
+
+    for_store: Callable[[StoreParts], DeliveryShortcuts] = lambda _: DeliveryShortcuts()
+    book_turn: str | None = None
+
+
+NO_SHORTCUTS = Shortcuts()

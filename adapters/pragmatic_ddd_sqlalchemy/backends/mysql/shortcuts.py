@@ -1,0 +1,19 @@
+"""The shortcuts for deliveries on MySQL and MariaDB (ADR 0039)."""
+
+from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
+    DeliveryShortcuts,
+    Shortcuts,
+    StoreParts,
+)
+from pragmatic_ddd_sqlalchemy.backends.mysql.drained_queues import DrainedQueues
+from pragmatic_ddd_sqlalchemy.backends.mysql.lone_events import LoneEvents
+
+
+def _for_store(parts: StoreParts) -> DeliveryShortcuts:
+    return DeliveryShortcuts(
+        store_in_transaction=LoneEvents(parts.tables, parts.outbox, parts.appender),
+        release=DrainedQueues(parts.tables),
+    )
+
+
+SHORTCUTS = Shortcuts(for_store=_for_store)
