@@ -18,7 +18,7 @@ from pragmatic_ddd.domain.typed_ids import (
     id_class,
     id_class_of,
 )
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
+from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 
 
 def identity_of(mapper: Mapper[Any], aggregate_id: object, session: Session) -> object:
@@ -133,15 +133,13 @@ def _in_range(
     bits = 16 if isinstance(kind, sa.SmallInteger) else bits
     if _fits(number, bits):
         return number
-    # Only PostgreSQL enforces the declared size, and MySQL compares numbers of any size.
     bind = (
         session
         if isinstance(session, sa.Connection)
         else session.get_bind(clause=sa.select(column))
     )
     dialect = bind.dialect
-    is_wide = isinstance(kind.dialect_impl(dialect), sa.BigInteger) or dialect.name == "sqlite"
-    if dialect.name in MYSQL or (is_wide and _fits(number, 64)):
+    if columns_of(dialect).can_compare(number, kind.dialect_impl(dialect)):
         return number
     raise ValueError("out of range")
 

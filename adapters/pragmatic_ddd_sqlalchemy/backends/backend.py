@@ -6,11 +6,13 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
+from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import ICatalog
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import CdcSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IConnections
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import IDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IDatabaseChecks
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
+from pragmatic_ddd_sqlalchemy.backends.interfaces.inboxes import InboxStatements
 from pragmatic_ddd_sqlalchemy.backends.interfaces.operations import IOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
 from pragmatic_ddd_sqlalchemy.backends.interfaces.read_models import IReadModelSql
@@ -45,6 +47,8 @@ class Backend:
         read_models: Identifies and empties the tables of a read model.
         timers: What differs in setting and polling timers.
         user_columns: How it treats the application's own columns.
+        inboxes: The statements for the inboxes and the event places.
+        catalog: Validates and finds tables.
         deliveries: Its part of the general path for deliveries.
         shortcuts: Optional ways around that path.
     """
@@ -63,5 +67,7 @@ class Backend:
     read_models: IReadModelSql
     timers: TimerSql
     user_columns: IUserColumns
+    inboxes: InboxStatements
+    catalog: ICatalog
     deliveries: IDeliverySql
     shortcuts: Shortcuts = NO_SHORTCUTS

@@ -9,6 +9,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.rollbacks import IRollbackRule
 from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import SelectT
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import ITransactionRules
+from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import IUserColumns
 from pragmatic_ddd_sqlalchemy.backends.mysql.backend import MYSQL
 from pragmatic_ddd_sqlalchemy.backends.postgresql.backend import POSTGRESQL
 from pragmatic_ddd_sqlalchemy.backends.sqlite.backend import SQLITE
@@ -18,7 +19,7 @@ BACKENDS = (POSTGRESQL, MYSQL, SQLITE)
 _BY_NAME = {name: backend for backend in BACKENDS for name in backend.names}
 
 
-class _StandardRules(ITransactionRules, IRollbackRules):
+class _StandardRules(ITransactionRules, IRollbackRules, IUserColumns):
     """For an unsupported database, which the application's other sessions may use."""
 
 
@@ -54,6 +55,12 @@ def rollbacks_of(dialect: sa.Dialect) -> IRollbackRules:
     """Return the rollback rules of any database."""
     backend = _BY_NAME.get(dialect.name)
     return _STANDARD_RULES if backend is None else backend.rollbacks
+
+
+def columns_of(dialect: sa.Dialect) -> IUserColumns:
+    """Return how any database treats the application's columns."""
+    backend = _BY_NAME.get(dialect.name)
+    return _STANDARD_RULES if backend is None else backend.user_columns
 
 
 def server_of(dialect: sa.Dialect) -> IServer | None:

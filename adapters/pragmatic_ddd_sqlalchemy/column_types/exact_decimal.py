@@ -22,6 +22,7 @@ from sqlalchemy.sql import operators
 from sqlalchemy.sql.elements import ExpressionClauseList, Grouping
 
 from pragmatic_ddd.application.arguments import check_count, check_type
+from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 
 _MAX_PRECISION = 65  # MySQL's limit; PostgreSQL allows more
@@ -97,7 +98,7 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
         self.scale = scale
 
     def load_dialect_impl(self, dialect: sa.Dialect) -> sa.types.TypeEngine[Any]:
-        return sa.BigInteger() if dialect.name == "sqlite" else self.impl_instance
+        return sa.BigInteger() if not columns_of(dialect).has_exact_decimals else self.impl_instance
 
     def process_bind_param(
         self, value: Decimal | int | None, dialect: sa.Dialect
@@ -105,7 +106,7 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
         if value is None:
             return None
         digits = self._scaled(value)
-        if dialect.name != "sqlite":
+        if columns_of(dialect).has_exact_decimals:
             return self._unscaled(digits)
         if abs(digits) >= 10**_SQLITE_DIGITS:
             raise self._invalid(f"{value} exceeds SQLite's limit of {_SQLITE_DIGITS} digits")
@@ -114,7 +115,7 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
     def process_result_value(self, value: Any, dialect: sa.Dialect) -> Decimal | None:  # noqa: ANN401  # depends on the driver
         if value is None:
             return None
-        if isinstance(value, int) and dialect.name == "sqlite":
+        if isinstance(value, int) and not columns_of(dialect).has_exact_decimals:
             return self._unscaled(value)
         if isinstance(value, float):
             raise self._invalid(f"expected an exact number, but read the float {value!r}")
@@ -123,7 +124,7 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
     def literal_processor(self, dialect: sa.Dialect) -> Callable[[Any], str]:
         # The database would parse two forms as floats: the exponent that str() uses for tiny
         # values, and SQLite's scaled integer formatted with "f".
-        form = "d" if dialect.name == "sqlite" else "f"
+        form = "d" if not columns_of(dialect).has_exact_decimals else "f"
         return lambda value: format(self.process_bind_param(value, dialect), form)
 
     def coerce_compared_value(

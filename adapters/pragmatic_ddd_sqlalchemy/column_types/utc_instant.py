@@ -11,6 +11,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import instant
 
@@ -43,7 +44,7 @@ class UtcInstantType(sa.types.TypeDecorator[dt.datetime]):
             return None
         moment = _in_utc(value)
         # PostgreSQL converts time zones. Drivers for other databases handle them inconsistently.
-        return moment if dialect.name == "postgresql" else moment.replace(tzinfo=None)
+        return moment if columns_of(dialect).converts_time_zones else moment.replace(tzinfo=None)
 
     def process_result_value(
         self, value: dt.datetime | None, dialect: sa.Dialect

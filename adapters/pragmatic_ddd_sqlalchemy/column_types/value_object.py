@@ -21,6 +21,7 @@ from sqlalchemy.dialects import postgresql
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.domain.invariants import check_declarations
 from pragmatic_ddd.ports.serialization import ValueCodec
+from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import long_text
 
@@ -72,14 +73,14 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
         if value is None:
             return None
         written = self._to_json(value, dialect)
-        return written if dialect.name == "postgresql" else _text(written)
+        return written if columns_of(dialect).has_jsonb else _text(written)
 
     def process_result_value(self, value: Any, dialect: sa.Dialect) -> T | None:  # noqa: ANN401  # as above
         if value is None:
             return None
         try:
             return self.codec.from_json(
-                value if dialect.name == "postgresql" else json.loads(value)
+                value if columns_of(dialect).has_jsonb else json.loads(value)
             )
         except ValueError as error:
             raise self._invalid(f"the stored value cannot be decoded: {error}") from error
@@ -98,7 +99,7 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
             written = self.codec.to_json(value)
         except ValueError as error:
             raise self._invalid(str(error)) from error
-        problem = next(_problems(written, in_jsonb=dialect.name == "postgresql"), None)
+        problem = next(_problems(written, in_jsonb=columns_of(dialect).has_jsonb), None)
         if problem is not None:
             raise self._invalid(problem)
         return written

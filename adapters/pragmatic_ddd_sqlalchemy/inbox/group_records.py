@@ -29,13 +29,6 @@ _REPLACED_AFTER = 5 * REFRESH_INTERVAL
 _DIGEST_LENGTH = 32
 _MAX_GROUP_LENGTH = MAX_KEY_LENGTH - _DIGEST_LENGTH - 1
 
-_INSERT = "INSERT INTO {table} ({keys}{others}, handled_at) VALUES (:subscriber, {values}, {now})"
-_ON_CONFLICT = _INSERT + " ON CONFLICT ({keys}) DO UPDATE SET handled_at = {now}"
-_UPSERT = {
-    "postgresql": _ON_CONFLICT,
-    "mysql": _INSERT + " ON DUPLICATE KEY UPDATE handled_at = {now}",
-    "sqlite": _ON_CONFLICT,
-}
 _INBOX = {"keys": "subscriber, message_id", "others": "", "values": ":key"}
 _WATERMARK = {
     "keys": "subscriber, aggregate_type, aggregate_id",
@@ -116,7 +109,8 @@ class GroupRecords:
 
     @_upsert.default
     def _make_upsert(self) -> TableSql:
-        return TableSql(self.table, _UPSERT, _INBOX if "message_id" in self.table.c else _WATERMARK)
+        columns = _INBOX if "message_id" in self.table.c else _WATERMARK
+        return TableSql(self.table, lambda backend: backend.inboxes.upsert_record, columns)
 
     def read(self, connection: sa.Connection) -> GroupSnapshot:
         """Return the records of all groups."""

@@ -9,58 +9,9 @@ import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 
 from pragmatic_ddd.application.inbox.namespaces import PREFIX, check_namespace, stored_name
-from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import FRAGMENTS
-from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, transactions_of
 from pragmatic_ddd_sqlalchemy.rows import batches
-from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, is_duplicate
-
-_INSERT = """
-INSERT INTO {table} (subscriber, message_id, handled_at) VALUES (:subscriber, :message_id, {now})
-"""
-_OR_NOTHING = "ON CONFLICT (subscriber, message_id) DO NOTHING"
-
-# On MySQL and MariaDB, rows are found without locks and then deleted by key. A range DELETE would
-# wait for a running handler's row, and meanwhile block the inserts of other handlers.
-# On SQLite, even a DELETE that finds nothing would need the write lock.
-_OLDEST = {
-    "mysql": """
-SELECT subscriber, message_id FROM {table} AS h
-WHERE {scope} AND handled_at <= {now} - INTERVAL :older_than SECOND
-ORDER BY handled_at LIMIT :limit
-""",
-    "sqlite": """
-SELECT h.rowid FROM {table} AS h
-WHERE {scope} AND h.handled_at
-    <= strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', -:older_than)) || '000'
-ORDER BY h.handled_at LIMIT :limit
-""",
-}
-
-_PURGE = {
-    # Not WHERE … IN (SELECT … LIMIT): a plan may run that once for each row, and delete more.
-    "postgresql": """
-WITH old AS (
-    SELECT h.subscriber, h.message_id FROM {table} AS h
-    WHERE {scope} AND h.handled_at
-        <= (SELECT clock_timestamp() - make_interval(secs => CAST(:older_than AS float)))
-    ORDER BY h.handled_at LIMIT :limit FOR UPDATE SKIP LOCKED
-)
-DELETE FROM {table} AS d USING old
-WHERE d.subscriber = old.subscriber AND d.message_id = old.message_id
-""",
-    "mysql": """
-DELETE h FROM JSON_TABLE(:batch, '$[*]' COLUMNS (
-    subscriber {key} PATH '$[0]', message_id {key} PATH '$[1]')) AS b
-STRAIGHT_JOIN {table} AS h FORCE INDEX (PRIMARY)
-    ON h.subscriber = b.subscriber AND h.message_id = b.message_id
-WHERE h.handled_at <= {now} - INTERVAL :older_than SECOND
-""",
-    "sqlite": """
-DELETE FROM {table} WHERE rowid IN (SELECT json_extract(value, '$[0]') FROM json_each(:batch))
-AND handled_at
-    <= strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', -:older_than)) || '000'
-""",
-}
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 
 @attrs.frozen(eq=False)
@@ -82,17 +33,15 @@ class InboxSql:
 
     @_insert.default
     def _make_insert(self) -> TableSql:
-        # MySQL's INSERT IGNORE would also hide truncation errors.
-        quiet = f"{_INSERT} {_OR_NOTHING}"
-        return TableSql(self.table, {"postgresql": quiet, "mysql": _INSERT, "sqlite": quiet})
+        return TableSql(self.table, lambda backend: backend.inboxes.insert)
 
     @_oldest.default
     def _make_oldest(self) -> TableSql:
-        return TableSql(self.table, _OLDEST, {"scope": self._scope})
+        return TableSql(self.table, lambda backend: backend.inboxes.oldest, {"scope": self._scope})
 
     @_purge.default
     def _make_purge(self) -> TableSql:
-        return TableSql(self.table, _PURGE, {"key": FRAGMENTS["key"], "scope": self._scope})
+        return TableSql(self.table, lambda backend: backend.inboxes.purge, {"scope": self._scope})
 
     @property
     def _prefix(self) -> str:
@@ -118,8 +67,7 @@ class InboxSql:
         try:
             return self._insert.on(connection).execute(connection, key).rowcount == 1
         except IntegrityError as error:
-            # MySQL and MariaDB raise, and roll back only this statement. The others report 0 rows.
-            if is_duplicate(error):
+            if backend_of(connection.dialect).inboxes.is_duplicate(error):
                 return False
             raise
 

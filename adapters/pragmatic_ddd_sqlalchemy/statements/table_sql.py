@@ -6,17 +6,13 @@ from typing import TypeAlias
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import IntegrityError
 
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
-from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.sql import Sql, render
 
 Text: TypeAlias = str | Callable[[Backend], str | None]
-
-_DUPLICATE_CODE = 1062
 
 
 @attrs.frozen(eq=False)
@@ -32,7 +28,7 @@ class TableSql:
     """
 
     table: sa.Table
-    text: Text | Mapping[str, str]
+    text: Text
     fragments: Mapping[str, str] = attrs.field(factory=dict)
     other_tables: Mapping[str, sa.Table] = attrs.field(factory=dict)
     _cache: dict[str, Sql | None] = attrs.field(factory=dict, init=False)
@@ -57,8 +53,7 @@ class TableSql:
         return self._cache[dialect.name]
 
     def _build(self, backend: Backend) -> Sql | None:
-        given = self.text.get(backend.names[0]) if isinstance(self.text, Mapping) else self.text
-        text = given(backend) if callable(given) else given
+        text = self.text if isinstance(self.text, str) else self.text(backend)
         if text is None:
             return None
         syntax = {"now": backend.syntax.now, "for_update": backend.syntax.for_update}
@@ -70,8 +65,3 @@ def database_time(connection: sa.Connection, table: sa.Table) -> dt.datetime:
     """Return the time on the database's clock, in UTC."""
     statement = TableSql(table, "SELECT {now}").on(connection)
     return utc(statement.execute(connection).scalar_one())
-
-
-def is_duplicate(error: IntegrityError) -> bool:
-    """Return whether this is the duplicate key error of MySQL or MariaDB."""
-    return server_code(error) == _DUPLICATE_CODE

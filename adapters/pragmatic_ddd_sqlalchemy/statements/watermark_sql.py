@@ -42,29 +42,6 @@ WHERE subscriber = :subscriber AND aggregate_type = :aggregate_type
 ORDER BY epoch, aggregate_version, event_index LIMIT 1 {for_update}
 """
 _LOCK = "SELECT epoch, aggregate_version, event_index FROM {table} WHERE {it} {for_update}"
-# This locks the row even if it does not update it.
-_UPSERT = """
-INSERT INTO {table} AS t (subscriber, aggregate_type, aggregate_id, epoch, aggregate_version,
-    event_index, handled_at)
-VALUES (:subscriber, :aggregate_type, :aggregate_id, :epoch, :aggregate_version, :event_index,
-    {now})
-ON CONFLICT (subscriber, aggregate_type, aggregate_id) DO UPDATE SET {to}
-WHERE (t.epoch, t.aggregate_version, t.event_index) < (:epoch, :aggregate_version, :event_index)
-"""
-# The row count on MySQL and MariaDB does not distinguish an insert from an unchanged row. So the
-# row is first inserted at the position before all events, and then moved. The no-op assignment
-# locks an existing row.
-_OPEN = """
-INSERT INTO {table} (subscriber, aggregate_type, aggregate_id, epoch, aggregate_version,
-    event_index, handled_at)
-VALUES (:subscriber, :aggregate_type, :aggregate_id, 0, 0, 0, {now})
-ON DUPLICATE KEY UPDATE epoch = epoch
-"""
-_RAISE = """
-UPDATE {table} SET {to}
-WHERE {it} AND (epoch, aggregate_version, event_index)
-    < (:epoch, :aggregate_version, :event_index)
-"""
 
 Row = dict[str, Any]
 
@@ -109,12 +86,11 @@ class WatermarkSql:
 
     @_open.default
     def _make_open(self) -> TableSql:
-        return TableSql(self.table, {"mysql": _OPEN})
+        return TableSql(self.table, lambda backend: backend.inboxes.open_watermark)
 
     @_raise.default
     def _make_raise(self) -> TableSql:
-        texts = {"postgresql": _UPSERT, "mysql": _RAISE, "sqlite": _UPSERT}
-        return TableSql(self.table, texts, _FRAGMENTS)
+        return TableSql(self.table, lambda backend: backend.inboxes.raise_watermark, _FRAGMENTS)
 
     def advance(self, connection: sa.Connection, row: Row, origin: Row) -> bool:
         """Move a row from the position ``origin``; return ``False`` if it is not there."""

@@ -29,19 +29,6 @@ _DEFAULT_ARCHIVE = "outbox_archive"
 _SAMPLED_ROWS = 1000
 _RECHECK_SECONDS = 10.0
 _LOG_EVERY_SECONDS = 3600.0
-_INDEXES = {
-    "postgresql": """
-SELECT t.relname, i.relname FROM pg_index AS x
-JOIN pg_class AS t ON t.oid = x.indrelid JOIN pg_class AS i ON i.oid = x.indexrelid
-WHERE t.relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass(
-    concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text)))))
-""",
-    "mysql": """
-SELECT table_name, index_name FROM information_schema.statistics
-WHERE table_schema = COALESCE(:schema, DATABASE()) AND seq_in_index = 1
-""",
-    "sqlite": "SELECT tbl_name, name FROM sqlite_master WHERE type = 'index' AND :schema IS NULL",
-}
 
 
 def find_archive(outbox: sa.Table, connection: sa.Connection) -> sa.Table | None:
@@ -52,7 +39,11 @@ def find_archive(outbox: sa.Table, connection: sa.Connection) -> sa.Table | None
     ``outbox_archive`` is assumed to belong to ``outbox_message``.
     """
     location = {"schema": schema_of(outbox, connection), "name": outbox.name}
-    rows = TableSql(outbox, _INDEXES).on(connection).execute(connection, location)
+    rows = (
+        TableSql(outbox, lambda backend: backend.catalog.index_names)
+        .on(connection)
+        .execute(connection, location)
+    )
     indexes = {(str(table), str(index)) for table, index in rows}
     archives = {
         table: outbox_archive_table(sa.MetaData(), table, outbox.schema)

@@ -21,18 +21,13 @@ from pragmatic_ddd.ports.outbox_message import (
     StoredMessage,
 )
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Inserted, IOutboxDialect
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
 from pragmatic_ddd_sqlalchemy.errors import translate_error
 from pragmatic_ddd_sqlalchemy.rows import check_within_horizon, checked_token, row_of
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
-
-_SCHEMA_ON_POSTGRESQL = sa.text("""
-SELECT n.nspname FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
-WHERE c.oid = to_regclass(quote_ident(:name))
-""")
-_SCHEMA_ON_MYSQL = sa.text("SELECT DATABASE()")
 
 
 @attrs.frozen(eq=False)
@@ -106,13 +101,9 @@ class TableLocation:
 
     def _resolve(self, connection: sa.Connection) -> str | None:
         schema = schema_of(self.table, connection)
-        if schema is not None or connection.dialect.name == "sqlite":
-            return schema or "main"
-        if connection.dialect.name == "postgresql":
-            schema = connection.scalar(_SCHEMA_ON_POSTGRESQL, {"name": self.table.name})
-        else:
-            schema = connection.scalar(_SCHEMA_ON_MYSQL)
-        return None if schema is None else str(schema)
+        if schema is not None:
+            return schema
+        return backend_of(connection.dialect).catalog.schema_in_use(connection, self.table.name)
 
 
 @attrs.frozen

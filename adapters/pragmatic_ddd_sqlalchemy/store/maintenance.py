@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.arguments import check_non_blank, checked_ids
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.rows import Row, as_json, distinct_keys, truncated
 from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.store.archives import ArchiveGuard
@@ -217,9 +218,7 @@ class Maintenance:
 def _copy(connection: sa.Connection, outbox: sa.Table, archive: sa.Table, ids: list[int]) -> None:
     names = [name for name in archive.columns.keys() if name in outbox.columns]  # noqa: SIM118
     rows = sa.select(*(outbox.c[name] for name in names))
-    is_chosen: sa.ColumnElement[bool] = outbox.c.id.in_(sa.bindparam("ids"))
-    if connection.dialect.name == "postgresql":  # one parameter is faster to parse and to plan
-        is_chosen = outbox.c.id == sa.any_(sa.cast(sa.bindparam("ids"), sa.ARRAY(sa.BigInteger)))
+    is_chosen = backend_of(connection.dialect).syntax.has_id_in(outbox.c.id, "ids")
     copy = archive.insert().from_select(names, rows.where(is_chosen))
     for start in range(0, len(ids), _ARCHIVED_PER_STATEMENT):
         connection.execute(copy, {"ids": ids[start : start + _ARCHIVED_PER_STATEMENT]})

@@ -11,8 +11,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
+from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import same_expression
 from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
-from pragmatic_ddd_sqlalchemy.schema import same_expression, validate_schema
+from pragmatic_ddd_sqlalchemy.schema import validate_schema
 from pragmatic_ddd_sqlalchemy.tables import (
     BLOCKING,
     DUE,

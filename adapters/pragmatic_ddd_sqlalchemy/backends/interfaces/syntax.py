@@ -38,6 +38,10 @@ class ISyntax(Protocol):
         """Return the expression for the size of a text in bytes."""
         return f"octet_length({text})"
 
+    def has_id_in(self, column: sa.ColumnElement[int], parameter: str) -> sa.ColumnElement[bool]:
+        """Return the condition that a column is in the list that a parameter holds."""
+        return column.in_(sa.bindparam(parameter))
+
     def force_index(self, query: SelectT, table: sa.Table, index: str) -> SelectT:
         """Add a hint that only this database receives, if its planner needs one."""
         return query

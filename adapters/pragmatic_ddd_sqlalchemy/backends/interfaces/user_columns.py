@@ -1,4 +1,4 @@
-"""How a database treats the application's own columns, in sagas and in pagination."""
+"""How a database treats the application's own columns."""
 
 from typing import Any, NamedTuple, Protocol
 
@@ -13,7 +13,21 @@ class Rounding(NamedTuple):
 
 
 class IUserColumns(Protocol):
-    """The defaults describe standard SQL."""
+    """The defaults describe standard SQL, and also apply to unsupported databases.
+
+    Attributes:
+        converts_time_zones: Whether a time is bound with its zone, rather than naive in UTC.
+        has_exact_decimals: Whether NUMERIC is exact. Otherwise a decimal is a scaled integer.
+        has_jsonb: Whether ``json_document`` is JSONB rather than text.
+    """
+
+    converts_time_zones: bool = False
+    has_exact_decimals: bool = True
+    has_jsonb: bool = False
+
+    def can_compare(self, number: int, column_type: sa.types.TypeEngine[int]) -> bool:
+        """Return whether a column can be compared with a number beyond its declared size."""
+        return isinstance(column_type, sa.BigInteger) and -(1 << 63) <= number < 1 << 63
 
     def server_default(self, column: sa.Column[Any], connection: sa.Connection) -> str:
         """Return the expression with which an UPDATE sets a column to its default."""

@@ -2,11 +2,13 @@
 
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
+from pragmatic_ddd_sqlalchemy.backends.mysql.catalog import MySqlCatalog
 from pragmatic_ddd_sqlalchemy.backends.mysql.cdc import cdc_sql
 from pragmatic_ddd_sqlalchemy.backends.mysql.connections import MySqlConnections
 from pragmatic_ddd_sqlalchemy.backends.mysql.deliveries import MySqlDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.mysql.doctor import MySqlChecks
 from pragmatic_ddd_sqlalchemy.backends.mysql.errors import causes_of
+from pragmatic_ddd_sqlalchemy.backends.mysql.inboxes import INBOXES
 from pragmatic_ddd_sqlalchemy.backends.mysql.operations import MySqlOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import MySqlDialect
 from pragmatic_ddd_sqlalchemy.backends.mysql.read_models import MySqlReadModelSql
@@ -32,6 +34,8 @@ MYSQL = Backend(
     read_models=MySqlReadModelSql(),
     user_columns=MySqlUserColumns(),
     timers=TimerSql(current_schema="DATABASE()"),
+    inboxes=INBOXES,
+    catalog=MySqlCatalog(),
     deliveries=MySqlDeliverySql(),
     shortcuts=SHORTCUTS,
 )

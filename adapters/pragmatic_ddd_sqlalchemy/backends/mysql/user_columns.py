@@ -20,6 +20,9 @@ _ROUNDING_FUNCTIONS = frozenset({"round", "truncate", "floor", "ceil", "ceiling"
 class MySqlUserColumns(IUserColumns):
     """Both round numbers that have no precision, and MySQL also rounds the quotients it returns."""
 
+    def can_compare(self, number: int, column_type: sa.types.TypeEngine[int]) -> bool:
+        return True
+
     def rounding(self, column: sa.Column[Any], dialect: sa.Dialect) -> Rounding | None:
         type_name = column.type.compile(dialect)
         if type_name not in _ROUNDED_TYPES:

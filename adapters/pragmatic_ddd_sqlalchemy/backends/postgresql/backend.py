@@ -2,11 +2,13 @@
 
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
+from pragmatic_ddd_sqlalchemy.backends.postgresql.catalog import PostgreSqlCatalog
 from pragmatic_ddd_sqlalchemy.backends.postgresql.cdc import cdc_sql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.connections import PostgreSqlConnections
 from pragmatic_ddd_sqlalchemy.backends.postgresql.deliveries import PostgreSqlDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.doctor import PostgreSqlChecks
 from pragmatic_ddd_sqlalchemy.backends.postgresql.errors import causes_of
+from pragmatic_ddd_sqlalchemy.backends.postgresql.inboxes import INBOXES
 from pragmatic_ddd_sqlalchemy.backends.postgresql.operations import PostgreSqlOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.outbox import PostgreSqlDialect
 from pragmatic_ddd_sqlalchemy.backends.postgresql.read_models import PostgreSqlReadModelSql
@@ -32,6 +34,8 @@ POSTGRESQL = Backend(
     read_models=PostgreSqlReadModelSql(),
     user_columns=PostgreSqlUserColumns(),
     timers=TimerSql(current_schema="current_schema()", polls_in_autocommit=True),
+    inboxes=INBOXES,
+    catalog=PostgreSqlCatalog(),
     deliveries=PostgreSqlDeliverySql(),
     shortcuts=SHORTCUTS,
 )

@@ -29,6 +29,10 @@ class PostgreSqlSyntax(ISyntax):
     def time_parameter(self, moment: dt.datetime) -> dt.datetime:
         return moment  # asyncpg does not accept text
 
+    def has_id_in(self, column: sa.ColumnElement[int], parameter: str) -> sa.ColumnElement[bool]:
+        # One parameter is faster to parse and to plan.
+        return column == sa.any_(sa.cast(sa.bindparam(parameter), sa.ARRAY(sa.BigInteger)))
+
     def indexed(self, index: str) -> str:
         return "{table} AS t"
 

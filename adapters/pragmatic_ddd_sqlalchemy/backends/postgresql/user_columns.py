@@ -5,3 +5,6 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import IUserColum
 
 class PostgreSqlUserColumns(IUserColumns):
     """It follows standard SQL, and keeps numbers exact."""
+
+    converts_time_zones = True
+    has_jsonb = True

@@ -2,10 +2,12 @@
 
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
+from pragmatic_ddd_sqlalchemy.backends.sqlite.catalog import SqliteCatalog
 from pragmatic_ddd_sqlalchemy.backends.sqlite.connections import SqliteConnections
 from pragmatic_ddd_sqlalchemy.backends.sqlite.deliveries import SqliteDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.sqlite.doctor import SqliteChecks
 from pragmatic_ddd_sqlalchemy.backends.sqlite.errors import causes_of
+from pragmatic_ddd_sqlalchemy.backends.sqlite.inboxes import INBOXES
 from pragmatic_ddd_sqlalchemy.backends.sqlite.operations import SqliteOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.sqlite.outbox import SqliteDialect
 from pragmatic_ddd_sqlalchemy.backends.sqlite.read_models import SqliteReadModelSql
@@ -29,5 +31,7 @@ SQLITE = Backend(
     read_models=SqliteReadModelSql(),
     user_columns=SqliteUserColumns(),
     timers=TimerSql(current_schema="NULL"),
+    inboxes=INBOXES,
+    catalog=SqliteCatalog(),
     deliveries=SqliteDeliverySql(),
 )

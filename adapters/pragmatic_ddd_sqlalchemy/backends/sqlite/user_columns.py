@@ -19,6 +19,11 @@ _NAME = re.compile(
 class SqliteUserColumns(IUserColumns):
     """It has no ``SET x = DEFAULT``, and stores a ``Numeric`` as a float."""
 
+    has_exact_decimals = False
+
+    def can_compare(self, number: int, column_type: sa.types.TypeEngine[int]) -> bool:
+        return super().can_compare(number, sa.BigInteger())  # every integer has 64 bits
+
     def server_default(self, column: sa.Column[Any], connection: sa.Connection) -> str:
         table = column.table
         columns = sa.func.pragma_table_info(table.name, connection.schema_for_object(table))

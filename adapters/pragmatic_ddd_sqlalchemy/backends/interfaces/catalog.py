@@ -1,0 +1,121 @@
+"""What the stores and the start-up validation read from a database's catalog."""
+
+import re
+from abc import abstractmethod
+from collections.abc import Iterator
+from typing import Any, Protocol
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.outbox_indexes import (
+    BLOCKING,
+    DUE,
+    FAILED,
+    UNSENT,
+    index_name,
+)
+
+AnyType = sa.types.TypeEngine[Any]
+_NORMALIZATIONS = (
+    (re.compile(r"::(character varying|\w+)(\[\])?"), ""),
+    (re.compile(r"\b_utf8mb[34]\b|\\"), ""),
+    (re.compile(r"= any\s*\(+array"), "in"),
+    (re.compile(r"<> all\s*\(+array"), "not in"),
+    (re.compile(r"!="), "<>"),
+    (re.compile(r"""[\s()`"\[\]]"""), ""),
+)
+_BY_AGGREGATE = ("aggregate_type", "aggregate_id", "id")
+_PARTIAL_INDEXES: dict[str, tuple[tuple[str, ...], str]] = {
+    "due": (("due_at", "id"), DUE),
+    "unsent": (_BY_AGGREGATE, UNSENT),
+    "hindered": (_BY_AGGREGATE, BLOCKING),
+    "failed": (("id",), FAILED),
+    "ended": (("sent_at",), "sent_at IS NOT NULL"),
+}
+
+
+@attrs.frozen(kw_only=True)
+class HiddenRows:
+    """Row-level security on one table.
+
+    Attributes:
+        problem: What it does.
+        fix: The statements that remove it.
+        is_certain: Whether it hides every row. Otherwise, a policy's condition decides.
+    """
+
+    problem: str
+    fix: str
+    is_certain: bool
+
+
+class ICatalog(Protocol):
+    """Each problem is a sentence for an ``OutboxSchemaError``.
+
+    Attributes:
+        index_names: Selects the table and the name of each index in the schema of table ``:name``.
+        enforces_types: Whether a column's type can truncate or round its values.
+        has_row_security: Whether ``hidden_rows`` can find anything.
+    """
+
+    index_names: str
+    enforces_types: bool = True
+    has_row_security: bool = False
+
+    @abstractmethod
+    def schema_in_use(self, connection: sa.Connection, table_name: str) -> str | None:
+        """Return the schema in which this connection finds a table that names none."""
+
+    @abstractmethod
+    def outbox_problems(
+        self, connection: sa.Connection, table: sa.Table, indexes: list[Any]
+    ) -> Iterator[str]:
+        """Check the outbox's reflected indexes, its ids and its storage."""
+
+    def storage_problems(self, connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+        """Check the storage of any other table of the library."""
+        return iter(())
+
+    def encoding_problems(self, connection: sa.Connection) -> Iterator[str]:
+        """Check that the database can store all of Unicode, if its columns do not decide that."""
+        return iter(())
+
+    def is_exact_time(self, live: AnyType) -> bool:
+        """Return whether a reflected type keeps an instant with its microseconds."""
+        return isinstance(live, sa.DateTime) and live.timezone
+
+    def is_unbounded_text(self, live: AnyType) -> bool:
+        """Return whether a reflected type holds a text of any length."""
+        return isinstance(live, sa.String) and live.length is None
+
+    def hidden_rows(self, table: sa.Table, connection: sa.Connection) -> HiddenRows | None:
+        """Describe a table's row-level security, unless this role reaches all of its rows."""
+        return None
+
+
+def partial_index_problems(
+    table: sa.Table, indexes: list[Any], option: str, *, by_name: bool
+) -> Iterator[str]:
+    """Check the outbox's partial indexes. ``option`` is SQLAlchemy's name for their condition."""
+    for suffix, (columns, rows) in _PARTIAL_INDEXES.items():
+        name = index_name(table, suffix)
+        if not any(
+            tuple(index["column_names"]) == columns
+            and same_expression(str(index.get("dialect_options", {}).get(option, "")), rows)
+            and (not by_name or index["name"] == name)
+            for index in indexes
+        ):
+            yield f"missing index {name} on ({', '.join(columns)}) WHERE {rows}"
+
+
+def same_expression(one: str, other: str) -> bool:
+    """Compare two SQL conditions, ignoring casts, identifier quotes, parentheses and spaces."""
+    return _normalized(one) == _normalized(other)
+
+
+def _normalized(expression: str) -> str:
+    plain = expression.lower()
+    for written, rewritten in _NORMALIZATIONS:
+        plain = written.sub(rewritten, plain)
+    return plain

@@ -1,0 +1,109 @@
+"""Reads PostgreSQL's catalog."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import (
+    HiddenRows,
+    ICatalog,
+    partial_index_problems,
+)
+from pragmatic_ddd_sqlalchemy.sql import schema_of
+
+_SEQUENCE = sa.text("""
+SELECT s.seqcache, s.seqincrement, s.seqcycle FROM pg_sequence AS s
+WHERE s.seqrelid = CAST(pg_get_serial_sequence(:table, 'id') AS regclass)
+""")
+_PERSISTENCE = sa.text("SELECT relpersistence FROM pg_class WHERE oid = CAST(:table AS regclass)")
+_SERVER_ENCODING = sa.text("SHOW server_encoding")
+_SCHEMA = sa.text("""
+SELECT n.nspname FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+WHERE c.oid = to_regclass(quote_ident(:name))
+""")
+_INDEX_NAMES = """
+SELECT t.relname, i.relname FROM pg_index AS x
+JOIN pg_class AS t ON t.oid = x.indrelid JOIN pg_class AS i ON i.oid = x.indexrelid
+WHERE t.relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass(
+    concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text)))))
+"""
+# One row for each command that the role is granted, unless it bypasses row-level security.
+# INSERT is left out, because a policy that rejects it causes an error.
+_COMMANDS = sa.text("""
+SELECT CAST(t.oid AS text) AS table_name, quote_ident(current_user) AS role_name,
+    COALESCE(bool_or(p.polpermissive), false) AS has_policy,
+    COALESCE(bool_or(p.polpermissive AND pg_get_expr(p.polqual, p.polrelid) = 'true')
+        AND bool_and(p.polpermissive OR pg_get_expr(p.polqual, p.polrelid) = 'true'),
+        false) AS covers_all_rows
+FROM to_regclass(
+    concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text)))) AS t (oid)
+CROSS JOIN (VALUES ('SELECT', 'r'), ('UPDATE', 'w'), ('DELETE', 'd')) AS c (privilege, code)
+LEFT JOIN pg_policy AS p ON p.polrelid = t.oid AND CAST(p.polcmd AS text) IN ('*', c.code)
+    AND EXISTS (
+        SELECT 1 FROM unnest(p.polroles) AS r (oid)
+        WHERE CASE WHEN r.oid = 0 THEN true ELSE pg_has_role(r.oid, 'USAGE') END)
+WHERE row_security_active(t.oid) AND has_table_privilege(t.oid, c.privilege)
+GROUP BY t.oid, c.privilege
+""")
+
+
+class PostgreSqlCatalog(ICatalog):
+    """The outbox has partial indexes, and takes its ids from a sequence."""
+
+    index_names = _INDEX_NAMES
+    has_row_security = True
+
+    def schema_in_use(self, connection: sa.Connection, table_name: str) -> str | None:
+        schema = connection.scalar(_SCHEMA, {"name": table_name})
+        return None if schema is None else str(schema)
+
+    def outbox_problems(
+        self, connection: sa.Connection, table: sa.Table, indexes: list[Any]
+    ) -> Iterator[str]:
+        yield from partial_index_problems(table, indexes, "postgresql_where", by_name=False)
+        yield from _table_problems(connection, table)
+
+    def encoding_problems(self, connection: sa.Connection) -> Iterator[str]:
+        encoding = connection.execute(_SERVER_ENCODING).scalar_one()
+        if encoding != "UTF8":
+            yield f"the database encoding must be UTF8, not {encoding}"
+
+    def hidden_rows(self, table: sa.Table, connection: sa.Connection) -> HiddenRows | None:
+        return _hidden_rows(table, connection)
+
+
+def _hidden_rows(table: sa.Table, connection: sa.Connection) -> HiddenRows | None:
+    location = {"schema": schema_of(table, connection), "name": table.name}
+    commands = connection.execute(_COMMANDS, location).all()
+    if all(command.covers_all_rows for command in commands):
+        return None
+    name = commands[0].table_name
+    role = commands[0].role_name
+    is_certain = not any(command.has_policy for command in commands)
+    effect = "hides all rows" if is_certain else "may hide rows"
+    return HiddenRows(
+        problem=f"for user {role}, row-level security {effect} of {name}",
+        fix=f"ALTER TABLE {name} DISABLE ROW LEVEL SECURITY, or drop any restrictive policy and "
+        f"CREATE POLICY all_rows ON {name} TO {role} USING (true)",
+        is_certain=is_certain,
+    )
+
+
+def _table_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    # Not the dialect's quoting, which doubles percent signs for use in a statement's text.
+    parts = [part.replace('"', '""') for part in (table.schema, table.name) if part]
+    quoted = {"table": ".".join(f'"{part}"' for part in parts)}
+    sequence = connection.execute(_SEQUENCE, quoted).one_or_none()
+    if sequence is None:
+        yield "id must be an identity column, or have a sequence that it owns"
+    else:
+        cache, increment, cycles = sequence
+        if cache != 1:
+            yield (
+                f"the sequence of id must have CACHE 1, not {cache}: ids determine the event order"
+            )
+        if increment < 1 or cycles:
+            yield "the sequence of id must be ascending and must not cycle"
+    if connection.execute(_PERSISTENCE, quoted).scalar_one() not in ("p", b"p"):
+        yield "the table must be logged and permanent, or a crash would lose its rows"
