@@ -18,7 +18,17 @@ BACKENDS = "pragmatic_ddd_sqlalchemy/backends"
 
 # The reason for each exception, by "path" below adapters/, or by "path::name" for one function,
 # class or constant.
-EXCEPTIONS: Mapping[str, str] = {}
+EXCEPTIONS: Mapping[str, str] = {
+    "pragmatic_ddd_sqlalchemy/backends/selection.py": "It selects the back end.",
+    "pragmatic_ddd_sqlalchemy/tables.py": "It defines tables, which the back ends import.",
+    "pragmatic_ddd_sqlalchemy/outbox_indexes.py::MYSQL": "The table definitions use it.",
+    "pragmatic_ddd_sqlalchemy/autogenerate.py": "It mirrors the table definitions for Alembic.",
+    "pragmatic_ddd_sqlalchemy/schema.py::_is_sufficient": "It reads a length from a type variant.",
+    "pragmatic_ddd_sqlalchemy/connections/engine.py": "Its public functions set up SQLite engines.",
+    "pragmatic_ddd_sqlalchemy/store/listener.py::check_can_listen": "Only PostgreSQL has LISTEN.",
+    "pragmatic_ddd_sqlalchemy/mapping/loaded_types.py::watch_rounding": "It warns about MySQL.",
+    "pragmatic_ddd_sqlalchemy/statements/table_sql.py::TableSql": "It caches by the name.",
+}
 
 _DATABASE = "(postgres(ql)?|mysql|mariadb|sqlite)"
 _NAME_OR_URL = re.compile(rf"{_DATABASE}(\+\w*)?(:/*)?")

@@ -140,9 +140,8 @@ class Target:
 
         def run(engine: sa.Engine) -> T:
             with translated(), engine.begin() as connection:
-                transactions_of(connection.dialect).take_write_lock(
-                    connection, None
-                )  # the tables may not exist yet
+                rules = transactions_of(connection.dialect)
+                rules.take_write_lock(connection, None)  # the tables may not exist yet
                 return work(connection)
 
         with contextlib.closing(StorePool(self.operations.store.engine)) as pool:

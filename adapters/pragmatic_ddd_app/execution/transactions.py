@@ -34,7 +34,6 @@ def new_transaction(work: SqlAlchemyUnitOfWork, outbox: sa.Table) -> Iterator[No
             connections.append(connection)
             watch_errors(connection.dialect)
             # On SQLite, a transaction that has already read cannot wait for the lock.
-            connection = connection
             transactions_of(connection.dialect).take_write_lock(connection, outbox)
 
     work.session.expire_on_commit = False
@@ -52,9 +51,8 @@ def new_transaction(work: SqlAlchemyUnitOfWork, outbox: sa.Table) -> Iterator[No
 def joined_transaction(session: Session, outbox: sa.Table) -> Iterator[SqlAlchemyUnitOfWork]:
     """Yield a unit of work in a savepoint, which is released unless the block fails."""
     with translated():  # a handler without a delivery or an inbox has not locked SQLite yet
-        transactions_of(session.dialect).take_write_lock(
-            session.connection(bind_arguments={"clause": sa.update(outbox)}), None
-        )
+        connection = session.connection(bind_arguments={"clause": sa.update(outbox)})
+        transactions_of(connection.dialect).take_write_lock(connection, None)
     stack = cast("FrameStack", cast("OutboxSession", session).outbox_work.stack)  # it has begun
     with JoinedUnitOfWork(session) as work, _separate_operations(session, stack):
         try:

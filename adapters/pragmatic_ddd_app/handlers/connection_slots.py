@@ -18,8 +18,8 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app.handlers.concurrency import wait_on_loop
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
-from pragmatic_ddd_sqlalchemy.tables import outbox_message
 
 _SLOW_SECONDS = 1.0
 # The pool's last connection is given away later, because a handler may need a second one to finish.
@@ -41,8 +41,7 @@ class ConnectionSlots:
     """
 
     def __init__(self, engine: sa.Engine, concurrency: Mapping[str, int]) -> None:
-        dialect = outbox_dialect(outbox_message, engine.dialect)
-        self._has_one_writer = not dialect.has_concurrent_writers
+        self._has_one_writer = not transactions_of(engine.dialect).has_concurrent_writers
         self._is_async = engine.dialect.is_async
         self._subscribers = len(concurrency)
         self._highest_concurrency = max(concurrency.values(), default=0)

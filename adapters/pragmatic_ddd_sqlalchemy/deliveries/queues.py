@@ -133,7 +133,9 @@ class QueueRows:
             "status status_at attempts failures is_started due_at last_error traceback saga_key"
         )
         by_id = f"WHERE {_IS_THIS_DELIVERY} AND {FENCE}"
-        self._complete = TableSql(tables.deliveries, lambda backend: backend.deliveries.complete_batch(tables.deliveries))
+        self._complete = TableSql(
+            tables.deliveries, lambda backend: backend.deliveries.complete_batch(tables.deliveries)
+        )
         self._complete_one = TableSql(tables.deliveries, f"UPDATE {{table}} {DONE} {by_id}")
         self._complete_late = TableSql(
             tables.deliveries,
