@@ -25,8 +25,11 @@ from pragmatic_ddd.ports.deliveries import (
 )
 from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
     IClaimStatement,
+    IShortStore,
+    IStoreStatement,
     Polled,
     StoreParts,
+    sets_only,
 )
 from pragmatic_ddd_sqlalchemy.backends.selection import force_index, transactions_of
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
@@ -164,10 +167,13 @@ class SqlAlchemyDeliveryStore:
         try:
             with self._outages.watching():
                 unreadable: list[ClaimedQueue] = []
+                statement = self._shortcuts.claim
                 plain = [
-                    request for request in requests if not (request.latest_only or request.fair_by)
+                    request
+                    for request in requests
+                    if statement is not None and sets_only(request, statement.claim_fields)
                 ]
-                if (statement := self._shortcuts.claim) is not None and plain:
+                if statement is not None and plain:
                     claims, unreadable = self._claim_in_one_statement(statement, plain)
                 elif self._transactions.locks_database:
                     claims = self._read(
@@ -299,6 +305,8 @@ class SqlAlchemyDeliveryStore:
         statements = self._shortcuts.store
         if statements is None or (group := self._expected_group()) is None:
             return None
+        if not _supports(statements, requests):
+            return None
         try:
             appended = self._transactions.single(
                 lambda connection: statements.store(connection, group, events, requests)
@@ -318,6 +326,8 @@ class SqlAlchemyDeliveryStore:
         self, events: Sequence[ReceivedEvent], requests: Sequence[ClaimRequest]
     ) -> Stored:
         untried = self._shortcuts.store_in_transaction
+        if untried is not None and not _supports(untried, requests):
+            untried = None
 
         def store(connection: sa.Connection) -> Stored:
             nonlocal untried
@@ -380,15 +390,16 @@ class SqlAlchemyDeliveryStore:
         return self._transactions.write(claim)
 
     def _release_without_transaction(self, queues: Sequence[ClaimedQueue]) -> set[ClaimedQueue]:
+        shortcut = self._shortcuts.release
+        if shortcut is None:
+            return set()
         plain = [
             queue
             for queue in queues
-            if not (queue.result or queue.unmarked or queue.is_probe or queue.keeps_place)
+            if sets_only(queue, shortcut.release_fields) and not queue.keeps_place
         ]
-        shortcut = self._shortcuts.release
-        if shortcut is None or not (
-            tried := shortcut.candidates(self._subscriptions.last_read, plain)
-        ):
+        tried = shortcut.candidates(self._subscriptions.last_read, plain)
+        if not tried:
             return set()
         released = self._transactions.single(functools.partial(shortcut.release, queues=tried))
         for queue, is_drained in released.items():
@@ -451,6 +462,10 @@ class SqlAlchemyDeliveryStore:
                 retries += 1
                 if retries > _MAX_DUPLICATE_RETRIES or not is_unique_violation(error.__cause__):
                     raise
+
+
+def _supports(shortcut: IStoreStatement | IShortStore, requests: Sequence[ClaimRequest]) -> bool:
+    return all(sets_only(request, shortcut.store_fields) for request in requests)
 
 
 def _set_deadlines(claims: Collection[Claim], deadline: float) -> None:

@@ -11,6 +11,7 @@ from tests.databases import EVERY_DATABASE, own_database
 from tests.model.durable.database import Database
 from tests.model.durable.simulation import Simulation
 from tests.model.durable.system import Process
+from tests.shortcuts import switch_off_shortcuts
 
 _STEPS = 250
 _LONG_RUNS = 30
@@ -20,12 +21,13 @@ _RUNS = int(os.environ.get("RUNS") or _LONG_RUNS)
 
 
 @pytest.fixture
-def simulate(database_name, tmp_path, caplog):
+def simulate(database_name, tmp_path, caplog, monkeypatch):
     # Takeovers log warnings, which would bury the steps in the report of a failure.
     caplog.set_level(logging.ERROR)
 
     def run(seed):
-        simulation = Simulation(database, processes, seed)
+        # Odd seeds take the general path, so that both paths run in the time of one.
+        simulation = Simulation(database, processes[2:] if seed % 2 else processes[:2], seed)
         try:
             simulation.run(_STEPS)
         except BaseException as error:
@@ -37,6 +39,8 @@ def simulate(database_name, tmp_path, caplog):
         engine = sa.create_engine(stack.enter_context(own_database(database_name, tmp_path)))
         stack.callback(engine.dispose)
         processes = [stack.enter_context(contextlib.closing(Process(engine))) for _ in range(2)]
+        switch_off_shortcuts(monkeypatch)
+        processes += [stack.enter_context(contextlib.closing(Process(engine))) for _ in range(2)]
         database = Database(engine)
         yield run
 

@@ -2,9 +2,13 @@
 
 A shortcut handles the common case, and changes nothing in any other. The store then takes the
 general path, which is the same on every database.
+
+Each shortcut lists the fields that it supports. A request or a queue that sets any other field
+takes the general path, so a new option is never ignored.
 """
 
 import datetime as dt
+import functools
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol
 
@@ -71,6 +75,8 @@ class IAppender(Protocol):
 class IStoreStatement(Protocol):
     """Stores new events without a transaction, if the subscriptions are as expected."""
 
+    store_fields: frozenset[str]  # of a ClaimRequest
+
     def store(
         self,
         connection: sa.Connection,
@@ -82,6 +88,8 @@ class IStoreStatement(Protocol):
 
 class IShortStore(Protocol):
     """Stores new events in the caller's transaction, if the subscriptions are as expected."""
+
+    store_fields: frozenset[str]  # of a ClaimRequest
 
     def store(
         self,
@@ -95,6 +103,8 @@ class IShortStore(Protocol):
 class IClaimStatement(Protocol):
     """Claims without a transaction, so the server may commit a claim whose response is lost."""
 
+    claim_fields: frozenset[str]  # of a ClaimRequest
+
     @property
     def has_doubtful_claims(self) -> bool: ...
 
@@ -107,6 +117,8 @@ class IClaimStatement(Protocol):
 
 class IReleaseStatement(Protocol):
     """Releases queues that have no result to record, without a transaction."""
+
+    release_fields: frozenset[str]  # of a ClaimedQueue
 
     def candidates(
         self, group: Group | None, queues: Sequence[ClaimedQueue]
@@ -154,3 +166,22 @@ class Shortcuts:
 
 
 NO_SHORTCUTS = Shortcuts()
+
+
+def sets_only(value: attrs.AttrsInstance, fields: frozenset[str]) -> bool:
+    """Return whether all other fields have their defaults. Empty collections count as equal."""
+    for name, default in _defaults_besides(type(value), fields):
+        given = getattr(value, name)
+        if given != default and not (_is_empty(given) and _is_empty(default)):
+            return False
+    return True
+
+
+@functools.cache
+def _defaults_besides(cls: type, fields: frozenset[str]) -> list[tuple[str, object]]:
+    """A field that is required or has a factory never equals its entry here."""
+    return [(field.name, field.default) for field in attrs.fields(cls) if field.name not in fields]
+
+
+def _is_empty(value: object) -> bool:
+    return isinstance(value, Collection) and not value

@@ -23,6 +23,20 @@ from pragmatic_ddd_sqlalchemy.sql import Sql, as_dicts, render
 class DrainedQueues:
     """The two statements. They wait for no locked queue. Thread-safe."""
 
+    release_fields = frozenset(
+        {
+            "key",
+            "subscriber",
+            "claim_token",
+            "deadline",
+            "deliveries",
+            "finished",
+            "is_drained",
+            "is_revoked",
+            "place",
+        }
+    )
+
     def __init__(self, tables: DurableTables) -> None:
         syntax = MySqlSyntax()
         names: dict[str, str | sa.Table] = {

@@ -40,6 +40,19 @@ _MAX_SUBSCRIPTIONS = 32
 class LoneEvents:
     """Inserts the deliveries of one event in the caller's transaction. Thread-safe."""
 
+    store_fields = frozenset(
+        {
+            "subscriber",
+            "dependencies",
+            "limit",
+            "concurrency",
+            "held",
+            "latest_only",
+            "ticks_only",
+            "fair_by",
+        }
+    )
+
     def __init__(self, tables: DurableTables, outbox: sa.Table | None, appender: IAppender) -> None:
         self._appender = appender
         self._tables = {

@@ -80,6 +80,33 @@ class _ReleaseRow(TypedDict):
 class SingleStatements:
     """The statements of one consumer group. They need no transaction. Thread-safe."""
 
+    store_fields = frozenset(
+        {
+            "subscriber",
+            "dependencies",
+            "limit",
+            "concurrency",
+            "held",
+            "latest_only",
+            "ticks_only",
+            "fair_by",
+        }
+    )
+    claim_fields = frozenset({"subscriber", "dependencies", "limit", "concurrency", "held"})
+    release_fields = frozenset(
+        {
+            "key",
+            "subscriber",
+            "claim_token",
+            "deadline",
+            "deliveries",
+            "finished",
+            "is_drained",
+            "is_revoked",
+            "place",
+        }
+    )
+
     def __init__(
         self,
         tables: DurableTables,

@@ -46,10 +46,19 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
 from tests.databases import EVERY_DATABASE, own_database
+from tests.shortcuts import switch_off_shortcuts
 from tests.waiting import eventually
 
 SECOND = dt.timedelta(seconds=1)
 DEAD = DeliveryResult(status=DeliveryStatus.FAILED, error="né\0 🙂", traceback="'\\%", counted=True)
+
+
+@pytest.fixture(autouse=True, params=["shortcuts", "general_path"])
+def _path(request, monkeypatch):
+    if request.param == "general_path":
+        if request.node.callspec.params.get("database_name", "sqlite") == "sqlite":
+            pytest.skip("only the database servers have shortcuts")
+        switch_off_shortcuts(monkeypatch)
 
 
 @pytest.fixture
