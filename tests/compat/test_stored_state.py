@@ -28,12 +28,8 @@ from pragmatic_ddd_sqlalchemy import (
     tables,
     watermark_table,
 )
-from pragmatic_ddd_sqlalchemy.deliveries import (
-    claim_tokens,
-    deduplication,
-    fairness,
-    superseding,
-)
+from pragmatic_ddd_sqlalchemy.deliveries import deduplication, fairness, superseding
+from pragmatic_ddd_sqlalchemy.durable import claim_tokens
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT
 from pragmatic_ddd_sqlalchemy.inbox.group_records import GroupRecords, NameUse
 from pragmatic_ddd_sqlalchemy.operations.moving.names import SubscriberKey

@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import RateLimit, Retry
-from pragmatic_ddd_sqlalchemy.deliveries import claim_tokens
+from pragmatic_ddd_sqlalchemy.durable import claim_tokens
 from pragmatic_ddd_sqlalchemy.tables import MAX_TOKEN_LENGTH
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd_app import Job, enqueue
-from pragmatic_ddd_sqlalchemy.deliveries import claim_tokens
+from pragmatic_ddd_sqlalchemy.durable import claim_tokens
 from tests.adapters.sqlalchemy.durable.service import (
     TABLES,
     Step,

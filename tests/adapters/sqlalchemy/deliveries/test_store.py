@@ -56,7 +56,7 @@ DEAD = DeliveryResult(status=DeliveryStatus.FAILED, error="né\0 🙂", tracebac
 @pytest.fixture(autouse=True, params=["shortcuts", "general_path"])
 def _path(request, monkeypatch):
     if request.param == "general_path":
-        if request.node.callspec.params.get("database_name", "sqlite") == "sqlite":
+        if request.node.callspec.params.get("database", "sqlite") == "sqlite":
             pytest.skip("only the database servers have shortcuts")
         switch_off_shortcuts(monkeypatch)
 
@@ -222,7 +222,9 @@ def test_the_server_ends_the_transaction_of_a_suspended_process(store, new_engin
 
 @on_postgresql
 def test_a_transaction_suspended_within_a_statement_is_terminated(store, database, monkeypatch):
-    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.deliveries.transactions._MIN_TIMEOUT", 2 * SECOND)
+    monkeypatch.setattr(
+        "pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries._MIN_TIMEOUT", 2 * SECOND
+    )
     store.store(events("a1"))
     engine = create_async_engine(database.url.set(drivername="postgresql+asyncpg"))
     suspended = DeliveryTransactions(engine.sync_engine, TABLES, SECOND)

@@ -8,7 +8,7 @@ import socket
 import attrs
 
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
-from pragmatic_ddd_sqlalchemy.deliveries import claim_tokens
+from pragmatic_ddd_sqlalchemy.durable import claim_tokens
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from pragmatic_ddd_sqlalchemy.tables import MAX_TOKEN_LENGTH
 from tests.adapters.console.visitor import text_of, visitor_of
