@@ -10,6 +10,7 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_sqlalchemy.backends.interfaces.server import optional_statements
+from pragmatic_ddd_sqlalchemy.backends.selection import server_of
 from pragmatic_ddd_sqlalchemy.connections.timeouts import _session_of, _terminate
 from tests import servers
 from tests.acceptance.faults.silent_database import MOMENTS, behind_a_gate, play
@@ -107,6 +108,6 @@ def test_a_session_that_has_reused_the_id_of_a_lost_one_is_not_terminated(outbox
 def test_terminating_a_session_that_has_just_ended_logs_no_warning(caplog):
     engine = sa.create_engine(servers.mariadb_url(), poolclass=sa.NullPool)
     with engine.connect() as connection, optional_statements(connection, "terminate"):
-        connection.exec_driver_sql("KILL 2000000000")
+        assert not server_of(engine.dialect).terminate(connection, 2_000_000_000)
 
     assert not caplog.records
