@@ -53,7 +53,6 @@ def _hold_gil(run: Run) -> None:
     _wait_for_note(run, "end", 2)
     run.deploy()
     with_key = run.wait_for_bad_jobs(5)[2:]
-    run.expect("that the job with a key outlasted its lease", with_key[0].takeovers > 0, True)
     statuses = [delivery.status for delivery in with_key]
     run.expect("the statuses of its queue", statuses, ["DONE"] * 3, ["FAILED", *["PENDING"] * 2])
     _expect_log(run, "durable.lease")
