@@ -6,21 +6,28 @@ from sqlalchemy.exc import DontWrapMixin, OperationalError
 
 from pragmatic_ddd.errors import ConcurrencyError, InfrastructureError, OutboxStoreError
 
+# Pickles, spans and tracebacks name a class by its module, which has been released.
+_MODULE = "pragmatic_ddd_sqlalchemy.errors"
+
 
 class RefusedByDatabaseError(OutboxStoreError):
     """The database rejected the statement and would reject it again. Nothing was changed."""
 
+    __module__ = _MODULE
     retryable: ClassVar[bool] = False
 
 
 class InvalidValueError(OutboxStoreError):
     """A value of the statement is invalid, so the error does not indicate an outage."""
 
+    __module__ = _MODULE
     retryable: ClassVar[bool] = False
 
 
 class SerializationFailureError(ConcurrencyError, OutboxStoreError):
     """The database rolled back the transaction in favor of a concurrent one. Safe to retry."""
+
+    __module__ = _MODULE
 
 
 class InsertDisconnectedError(OperationalError, OutboxStoreError):
@@ -28,6 +35,8 @@ class InsertDisconnectedError(OperationalError, OutboxStoreError):
 
     Also SQLAlchemy's error, which callers of ``Session.commit()`` expect for a lost connection.
     """
+
+    __module__ = _MODULE
 
 
 class ColumnValueError(InfrastructureError, DontWrapMixin):
@@ -40,6 +49,8 @@ class ColumnValueError(InfrastructureError, DontWrapMixin):
         column_type: A description of the values that the column holds.
         reason: The value and the rule that it violates.
     """
+
+    __module__ = _MODULE
 
     def __init__(self, column_type: str, reason: str) -> None:
         super().__init__(column_type, reason)

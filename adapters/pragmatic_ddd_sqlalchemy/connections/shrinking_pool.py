@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from weakref import WeakSet
 
 import attrs
@@ -23,7 +23,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.util import await_only
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IConnections
-from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, with_new_pool
 from pragmatic_ddd_sqlalchemy.event_loops import sleep
 
@@ -38,7 +38,7 @@ _TURN_CHECKS = 50
 @attrs.define(eq=False)
 class _EngineCopy:
     engine: sa.Engine
-    connections: IConnections
+    connections: IConnections | None  # the id allocator also works on unsupported databases
     entries: WeakSet[ConnectionPoolEntry] = attrs.Factory(WeakSet)
     borrowers: int = 0
     borrowed_at: float = 0.0
@@ -47,14 +47,16 @@ class _EngineCopy:
     def is_spare(self, unused_since: float) -> bool:
         pool = self.engine.pool
         has_several = isinstance(pool, sa.QueuePool) and pool.checkedin() > 1
-        expiring = self.connections.expiring(self.entries)
-        is_unused = self.returned_at <= unused_since or any(expiring)
+        is_unused = self.returned_at <= unused_since or any(self._expiring())
         return not self.borrowers and (has_several or is_unused)
 
     def replace_expiring(self) -> None:
         """Have the pool reconnect before it pings such a connection or passes it to a listener."""
-        for entry in self.connections.expiring(self.entries):
+        for entry in self._expiring():
             entry.invalidate(soft=True)
+
+    def _expiring(self) -> Iterable[ConnectionPoolEntry]:
+        return () if self.connections is None else self.connections.expiring(self.entries)
 
 
 class ShrinkingPool:
@@ -149,9 +151,9 @@ class ShrinkingPool:
         return next((copy for copy in self._copies if must_share or not copy.borrowers), None)
 
     def _add_copy(self) -> _EngineCopy:
-        copy = _EngineCopy(
-            with_new_pool(self._engine), backend_of(self._engine.dialect).connections
-        )
+        backend = find_backend(self._engine.dialect.name)
+        connections = None if backend is None else backend.connections
+        copy = _EngineCopy(with_new_pool(self._engine), connections)
         sa.event.listen(
             copy.engine.pool, "connect", functools.partial(self._on_connect, copy.entries)
         )

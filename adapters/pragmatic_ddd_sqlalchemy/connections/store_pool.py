@@ -27,7 +27,7 @@ from sqlalchemy.util import greenlet_spawn
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.threads import IDLE_SECONDS, WakeUp, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
-from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, is_embedded
+from pragmatic_ddd_sqlalchemy.backends.selection import find_backend, is_embedded
 from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     application_loop_of,
     callback_loop,
@@ -161,8 +161,9 @@ class StorePool:
                 # Weak, so that a store that is never closed can still be garbage collected.
                 step = weakref.WeakMethod(self._close_spare)
                 dialect = self.engine.dialect
-                expiry = backend_of(dialect).connections.expiry_check_seconds(dialect)
-                seconds = min(IDLE_SECONDS / _CHECKS_PER_IDLE_PERIOD, expiry)
+                seconds = IDLE_SECONDS / _CHECKS_PER_IDLE_PERIOD
+                if (backend := find_backend(dialect.name)) is not None:
+                    seconds = min(seconds, backend.connections.expiry_check_seconds(dialect))
                 clean = functools.partial(_repeat, step, self._stop_cleaner, seconds)
                 self._cleaner = start_thread("outbox-pool-cleaner", clean)
 

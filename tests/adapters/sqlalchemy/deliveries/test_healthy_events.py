@@ -9,6 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.durable import handler_outages, isolation
+from pragmatic_ddd.application.durable.late_calls import LateCalls
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
@@ -101,7 +102,8 @@ def test_a_suspect_never_runs_beside_a_slow_one(app, database, monkeypatch):
 
 
 @on_every_database
-def test_a_shutdown_during_a_handler_is_not_a_crash(new_engine, database):
+def test_a_shutdown_during_a_handler_is_not_a_crash(new_engine, database, monkeypatch):
+    monkeypatch.setattr(LateCalls, "start", lambda _: None)  # as if the process had exited
     old = an_app(new_engine(), {"durable.shutdown-timeout": "0s"})
     started = threading.Event()
     resume = threading.Event()
