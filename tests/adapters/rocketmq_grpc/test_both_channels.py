@@ -159,6 +159,7 @@ def _publish_through_remoting(
         list(numbers),
         _AGGREGATES,
         padding,
+        OrderPaid.event_type,
         python=servers.remoting_python(),
         timeout_seconds=120,
     )

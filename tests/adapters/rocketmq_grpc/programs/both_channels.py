@@ -2,10 +2,10 @@
 
 import json
 
-from tests.adapters.rocketmq.shop import OrderPaid, a_stored_event, an_event_manager, warm_up
+from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager, warm_up
 
 
-def publish(topic, prefix, numbers, aggregates, padding):
+def publish(topic, prefix, numbers, aggregates, padding, event_type):  # noqa: PLR0917  # a program has no keywords
     with an_event_manager(topic) as events:
         warm_up(events)
         for number in numbers:
@@ -15,7 +15,7 @@ def publish(topic, prefix, numbers, aggregates, padding):
                     a_stored_event(
                         message_id=f"{prefix}-{number}-{index}",
                         aggregate_id=aggregate,
-                        event_type=OrderPaid.event_type,
+                        event_type=event_type,
                         payload=(body + " " * padding).encode(),
                     )
                 )
