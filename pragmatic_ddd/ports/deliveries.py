@@ -358,6 +358,17 @@ class IDeliveryStore(Protocol):
         nothing.
         """
 
+    def complete_each(
+        self,
+        deliveries: Sequence[ClaimedDelivery],  # noqa: ARG002  # for implementations
+    ) -> Collection[ClaimedDelivery]:
+        """Mark the deliveries of separate calls as DONE in one commit, without waiting for a lock.
+
+        Returns:
+            Those that it has marked, by default none. The others are left to ``complete``.
+        """
+        return ()
+
     def complete_late(
         self,
         deliveries: Sequence[ClaimedDelivery],  # noqa: ARG002  # for implementations

@@ -46,6 +46,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     QueuePosition,
     QueueRow,
     StoredTime,
+    identity_of,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import as_json, truncated, utc
@@ -56,6 +57,7 @@ from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 MAX_TRACEBACK_LENGTH = 20_000
 _MAX_GAP_DISTANCE = 10_000
+_OPEN = (DeliveryStatus.PENDING, DeliveryStatus.RETRYING)
 
 _FIRST = """
 SELECT queue_key, seq, event_type, status, due_at FROM {indexed}
@@ -89,6 +91,7 @@ class _DeliveryState(DeliveryId):
     queue_key: str
     message_id: str
     status: str
+    takeovers: int
 
 
 class _VersionedDelivery(DeliveryId):
@@ -222,16 +225,30 @@ class QueueRows:
     def complete(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
         """Mark deliveries with equal ``takeovers`` as DONE, or raise ``ClaimLostError``."""
         first = deliveries[0]
-        parameters = _identity_of(first)
+        parameters = identity_of(first)
         statement = self._complete_one
         if len(deliveries) > 1:
             statement = self._complete
-            parameters["batch"] = as_json([_identity_of(delivery) for delivery in deliveries])
+            parameters["batch"] = as_json([identity_of(delivery) for delivery in deliveries])
         if statement.on(connection).execute(connection, parameters).rowcount != len(deliveries):
             raise ClaimLostError(
                 f"the delivery of event {first.message.message_id} was taken over or removed, or "
                 "the handler's session uses another durable_delivery table"
             )
+
+    def complete_each(
+        self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
+    ) -> list[ClaimedDelivery]:
+        """Mark the deliveries that are still held and not locked as DONE, and return them."""
+        held = [
+            delivery
+            for delivery, row in self._lock_own_rows(connection, deliveries).items()
+            if row["takeovers"] == delivery.takeovers and row["status"] in _OPEN
+        ]
+        for takeovers in {delivery.takeovers for delivery in held}:
+            alike = [delivery for delivery in held if delivery.takeovers == takeovers]
+            self.complete(connection, alike)
+        return held
 
     def complete_late(
         self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
@@ -247,7 +264,7 @@ class QueueRows:
             is_open = not is_done and row["status"] != DeliveryStatus.SKIPPED
             if is_open and not is_being_skipped:
                 # The new number of takeovers shows the current owner that the mark is not its own.
-                parameters = _identity_of(delivery)
+                parameters = identity_of(delivery)
                 self._complete_late.on(connection).execute(connection, parameters)
                 is_done = True
             outcomes[delivery] = is_done
@@ -256,7 +273,7 @@ class QueueRows:
 
     def set_starts(self, connection: sa.Connection, delivery: ClaimedDelivery, starts: int) -> bool:
         """Store the number of recorded starts. Return ``False`` if the claim was lost."""
-        parameters = _identity_of(delivery) | {"starts": starts}
+        parameters = identity_of(delivery) | {"starts": starts}
         return self._start.on(connection).execute(connection, parameters).rowcount == 1
 
     def renew(
@@ -479,7 +496,7 @@ class QueueRows:
                 if result is not None:
                     failures.append(_failure(connection, now, row, result))
             elif claim.result is None:
-                parameters = _identity_of(delivery)
+                parameters = identity_of(delivery)
                 self._complete_one.on(connection).execute(connection, parameters)
             elif delivery is claim.deliveries[claim.finished]:
                 failures.append(_failure(connection, now, row, claim.result))
@@ -526,15 +543,6 @@ class QueueRows:
         return {
             claim: {keys[pair] for pair in pairs if pair in keys} for claim, pairs in wanted.items()
         }
-
-
-def _identity_of(delivery: ClaimedDelivery) -> dict[str, object]:
-    return {
-        "id": delivery.id,
-        "queue_key": delivery.queue_key,
-        "message_id": delivery.message.message_id,
-        "takeovers": delivery.takeovers,
-    }
 
 
 def _holds(claim: ClaimedQueue, locked: Mapping[str, QueueRow]) -> bool:

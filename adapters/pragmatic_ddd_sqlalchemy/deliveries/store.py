@@ -239,6 +239,17 @@ class SqlAlchemyDeliveryStore:
         run = self._transactions.single if len(deliveries) == 1 else self._transactions.write
         run(lambda connection: self.complete_in(connection, deliveries))
 
+    def complete_each(self, deliveries: Sequence[ClaimedDelivery]) -> Collection[ClaimedDelivery]:
+        shortcut = self._shortcuts.complete
+        if shortcut is not None and all(
+            sets_only(delivery, shortcut.complete_fields) for delivery in deliveries
+        ):
+            complete = functools.partial(shortcut.complete, deliveries=deliveries)
+            return self._transactions.single(complete)
+        return self._transactions.write(
+            functools.partial(self._queues.complete_each, deliveries=deliveries)
+        )
+
     def complete_late(self, deliveries: Sequence[ClaimedDelivery]) -> Collection[ClaimedDelivery]:
         outcomes: dict[ClaimedDelivery, bool] = {}
         for attempt in range(1, _MAX_LOCK_ATTEMPTS + 1):

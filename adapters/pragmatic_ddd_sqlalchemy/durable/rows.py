@@ -206,3 +206,13 @@ def claimed_positions(queue: QueueRow) -> list[QueuePosition]:
 # Its own aggregate type gives an expired early event a queue in which it blocks no other event.
 # A stored format: see ADR 0040.
 EARLY_EVENT = "pragmatic-ddd.early-event"
+
+
+def identity_of(delivery: ClaimedDelivery) -> dict[str, object]:
+    """Return the values that identify a delivery's row, and fence its previous owners."""
+    return {
+        "id": delivery.id,
+        "queue_key": delivery.queue_key,
+        "message_id": delivery.message.message_id,
+        "takeovers": delivery.takeovers,
+    }

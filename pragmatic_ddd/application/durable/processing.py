@@ -34,6 +34,7 @@ from typing import NamedTuple
 import attrs
 
 from pragmatic_ddd.application.durable.calls import UNDONE_COMMIT, Callback, HandlerCall
+from pragmatic_ddd.application.durable.completions import SharedCompletions
 from pragmatic_ddd.application.durable.config import Retry, RetryLater, is_postponement
 from pragmatic_ddd.application.durable.handler_outages import HandlerOutages
 from pragmatic_ddd.application.durable.isolation import MAX_ISOLATED_CRASHES, Isolation, is_poison
@@ -122,6 +123,7 @@ class DeliveryProcessor:
         on_failure: Called with each failed delivery, once its queue has the result.
         delay: Returns a policy's delay after a number of failures. By default, it has jitter.
         keeps_tracebacks: Whether the errors keep their frames after they have been reported.
+        completions: Marks the deliveries of the handlers that have not done so themselves.
         outages: The handlers that cannot reach the database.
         supervisor: Runs and ends the calls.
         tracebacks: The tracebacks that need not be logged again.
@@ -141,6 +143,11 @@ class DeliveryProcessor:
     stopped: threading.Event = attrs.field(factory=threading.Event, init=False)
     _throttles: dict[str, Throttle] = attrs.field(factory=dict, init=False)
     isolation: Isolation = attrs.field(init=False)
+    completions: SharedCompletions = attrs.field(init=False)
+
+    @completions.default
+    def _new_completions(self) -> SharedCompletions:
+        return SharedCompletions(self.store)
 
     @isolation.default
     def _new_isolation(self) -> Isolation:
@@ -490,7 +497,7 @@ class _Attempt:
         deliveries = [item.delivery for item in batch]
         try:
             if not is_marked:
-                self.subscriber.workers.blocking(lambda: self.processor.store.complete(deliveries))
+                self.processor.completions.complete(deliveries, self.subscriber.workers)
         except ClaimLostError as error:
             self._finish_late(batch, error)
         except OutboxStoreError as error:

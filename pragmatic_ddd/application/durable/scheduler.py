@@ -332,6 +332,7 @@ class DeliveryScheduler:
         self._processor.stopped.set()
         self.loop_watch.stop()
         self.late_calls.start()
+        self._processor.completions.close()
         for buffer in self._buffers.values():
             buffer.subscriber.workers.close()
 

@@ -1,4 +1,4 @@
-"""Optional ways to store, claim and release deliveries in fewer round trips.
+"""Optional ways to store, claim, complete and release deliveries in fewer round trips.
 
 A shortcut handles the common case, and changes nothing in any other. The store then takes the
 general path, which is the same on every database.
@@ -16,7 +16,13 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.consumer import ReceivedEvent
-from pragmatic_ddd.ports.deliveries import Claim, ClaimedQueue, ClaimRequest, Stored
+from pragmatic_ddd.ports.deliveries import (
+    Claim,
+    ClaimedDelivery,
+    ClaimedQueue,
+    ClaimRequest,
+    Stored,
+)
 from pragmatic_ddd.ports.outbox_claim import OutboxClaim
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.durable.group import Group
@@ -115,6 +121,17 @@ class IClaimStatement(Protocol):
     ) -> Polled: ...
 
 
+class ICompleteStatement(Protocol):
+    """Marks the deliveries of separate calls as DONE, without a transaction."""
+
+    complete_fields: frozenset[str]  # of a ClaimedDelivery
+
+    def complete(
+        self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
+    ) -> Sequence[ClaimedDelivery]:
+        """Return those that it has marked. It skips locked rows."""
+
+
 class IReleaseStatement(Protocol):
     """Releases queues that have no result to record, without a transaction."""
 
@@ -138,6 +155,7 @@ class DeliveryShortcuts:
     store: IStoreStatement | None = None
     store_in_transaction: IShortStore | None = None
     claim: IClaimStatement | None = None
+    complete: ICompleteStatement | None = None
     release: IReleaseStatement | None = None
 
 

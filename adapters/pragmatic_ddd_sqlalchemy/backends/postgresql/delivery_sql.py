@@ -1,4 +1,4 @@
-"""PostgreSQL statements that store, claim and release deliveries in one round trip each.
+"""PostgreSQL statements that store, claim, complete and release deliveries in one round trip.
 
 Each is the text of a ``ReplannedSql``. It covers the common case and changes nothing in any other;
 see ``single_statements``. Two things differ from a transaction:
@@ -9,6 +9,7 @@ see ``single_statements``. Two things differ from a transaction:
   input, and ``= ANY (ARRAY[key])`` rules out hash and merge joins.
 """
 
+from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import DONE
 from pragmatic_ddd_sqlalchemy.durable.late_events import IS_LATER_VERSION
 
 # Whether the new delivery `b` is late; see ``durable.late_events``. The index has the finished
@@ -23,6 +24,7 @@ HAS_LATER_VERSION = """(SELECT bool_or({is_later_version}) FROM (
 
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
+    "set_done": DONE,
     "has_later_version": HAS_LATER_VERSION,
     "is_later_version": IS_LATER_VERSION,
     "last_seq": "(SELECT tail - 1 FROM {queues} WHERE queue_key = b.queue_key)",
@@ -180,6 +182,23 @@ requests AS MATERIALIZED (
     FROM requests AS request
 ), result AS (
     SELECT * FROM polled LEFT JOIN taken USING (subscriber)
+)"""
+
+# The fence and the identity are those of a single completion; see ``deliveries.queues``. The CASE
+# leaves the planner only the primary key.
+COMPLETE = """
+result AS (
+    UPDATE {deliveries} AS d {set_done}
+    FROM json_to_recordset(CAST(:batch AS json))
+        AS b (place integer, id bigint, queue_key text, message_id text, takeovers integer),
+    LATERAL (
+        SELECT id FROM {deliveries} WHERE id = b.id AND CASE
+            WHEN status IN ('DONE', 'SKIPPED', 'FAILED') THEN false
+            ELSE (queue_key, message_id, takeovers) = (b.queue_key, b.message_id, b.takeovers) END
+        FOR UPDATE SKIP LOCKED
+    ) AS held
+    WHERE d.id = ANY (ARRAY[held.id]) AND {has_current_plan} AND {few_queues}
+    RETURNING b.place
 )"""
 
 # It looks for the first unfinished delivery, because a failover may have lost completions.

@@ -1,4 +1,4 @@
-"""Stores, claims and releases in one statement each, on PostgreSQL (ADR 0036).
+"""Stores, claims, completes and releases in one statement each, on PostgreSQL (ADR 0036).
 
 A statement declines everything but the common case, and the store then runs a transaction: for a
 duplicate, a late event, a changed subscription, a failure, a probe, a dependency, an expired lease
@@ -18,6 +18,7 @@ from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import (
     MAX_CLAIM_BYTES,
     Claim,
+    ClaimedDelivery,
     ClaimedQueue,
     ClaimRequest,
 )
@@ -44,6 +45,7 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     DeliveryReference,
     QueueRow,
     claimed_delivery,
+    identity_of,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.rows import as_json, fence_of
@@ -72,6 +74,10 @@ class _PollRow(ClaimRow):
     place: int | None
 
 
+class _CompletedRow(TypedDict):
+    place: int | None
+
+
 class _ReleaseRow(TypedDict):
     queue_key: str | None
     is_drained: bool
@@ -93,6 +99,9 @@ class SingleStatements:
         }
     )
     claim_fields = frozenset({"subscriber", "dependencies", "limit", "concurrency", "held"})
+    complete_fields = frozenset(
+        {"id", "queue_key", "message", "topic", "attempts", "failures", "takeovers", "crashes"}
+    )
     release_fields = frozenset(
         {
             "key",
@@ -150,6 +159,7 @@ class SingleStatements:
         self._store_and_mark = ReplannedSql[_StoreRow](marking, named_tables)
         self._has_outbox = outbox is not None
         self._claim = ReplannedSql[_PollRow](rendered(delivery_sql.CLAIM), named_tables)
+        self._complete = ReplannedSql[_CompletedRow](rendered(delivery_sql.COMPLETE), named_tables)
         self._release = ReplannedSql[_ReleaseRow](rendered(delivery_sql.RELEASE), named_tables)
 
     def store(
@@ -245,6 +255,15 @@ class SingleStatements:
                 polled.claims[subscriber] = claim
         return polled
 
+    def complete(
+        self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
+    ) -> Sequence[ClaimedDelivery]:
+        batch = [
+            identity_of(delivery) | {"place": place} for place, delivery in enumerate(deliveries)
+        ]
+        rows = self._complete.fetch(connection, {"batch": as_json(batch)})
+        return [deliveries[row["place"]] for row in rows if row["place"] is not None]
+
     def release(
         self, connection: sa.Connection, queues: Sequence[ClaimedQueue]
     ) -> dict[ClaimedQueue, bool]:
@@ -262,7 +281,9 @@ def _for_store(parts: StoreParts) -> DeliveryShortcuts:
     statements = SingleStatements(
         parts.tables, parts.outbox, parts.group, parts.lease, parts.appender
     )
-    return DeliveryShortcuts(store=statements, claim=statements, release=statements)
+    return DeliveryShortcuts(
+        store=statements, claim=statements, complete=statements, release=statements
+    )
 
 
 SHORTCUTS = Shortcuts(for_store=_for_store, book_turn=delivery_sql.BOOK_TURN)
