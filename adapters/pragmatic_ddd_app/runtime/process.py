@@ -244,6 +244,8 @@ class Runtime:
             eager: EagerOutboxPublisher = self.container.resolve(EagerOutboxPublisher)
             if self.senders.relay is None and self._wiring.store.notify:
                 eager.wake_relay = self._wiring.store.notify_relays
+            drain_relay = relay._wait_until_drained if "relay" in self._roles else None  # noqa: SLF001
+            eager._separate_bulks(drain_relay)  # noqa: SLF001
             self.senders.eager = stack.enter_context(eager)
         if self.purge is not None:
             self.purge.start()

@@ -19,6 +19,9 @@ _MARGIN = dt.timedelta(seconds=2)
 _MAX_DURATION = dt.timedelta(hours=1)
 _MIB = 1024 * 1024
 
+# In an ``Application``, a commit of this many messages is a bulk, which other work may pass.
+BULK_SIZE = 20
+
 
 def _duration(default: dt.timedelta, maximum: dt.timedelta = _MAX_DURATION) -> dt.timedelta:
     checks = [

@@ -41,6 +41,7 @@ class Lane:
         sending: The number of messages that are being sent or whose results are being recorded.
         claim_ticket: Identifies the lane's current entry in the claim schedule, if it has one.
         size_bytes: The total payload size, including messages being sent. Updated by ``LaneTable``.
+        is_bulk: Whether it began with a message of a bulk.
     """
 
     aggregate: tuple[str, str]
@@ -50,6 +51,7 @@ class Lane:
     sending: int = 0
     claim_ticket: int | None = None
     size_bytes: int = 0
+    is_bulk: bool = False
     _claim_tries: int = 0
     _newest_give_up_at: float = 0.0
 
@@ -229,6 +231,8 @@ class LaneTable:
     size_bytes: int = attrs.field(default=0, init=False)
     _by_aggregate: dict[tuple[str, str], Lane] = attrs.field(factory=dict, init=False)
     _ready: deque[Lane] = attrs.field(factory=deque, init=False)
+    _ready_in_bulks: deque[Lane] = attrs.field(factory=deque, init=False)
+    _is_turn_of_bulks: bool = attrs.field(default=False, init=False)
     _claims: _ClaimSchedule = attrs.field(factory=_ClaimSchedule, init=False)
     _left_behind: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _unblocked: bool = attrs.field(default=False, init=False)
@@ -238,16 +242,18 @@ class LaneTable:
         """The number of lanes."""
         return len(self._by_aggregate)
 
-    def put(self, one: StoredMessage, give_up_at: float) -> None:
-        """Add a message to the lane of its aggregate."""
-        aggregate = one.message.aggregate
+    def put(self, stored: StoredMessage, give_up_at: float, bulk_at: float | None = None) -> None:
+        """Add a message to the lane of its aggregate. Pass the time if it belongs to a bulk."""
+        aggregate = stored.message.aggregate
         lane = self._by_aggregate.get(aggregate)
         if lane is None:
-            lane = self._by_aggregate[aggregate] = Lane.of(one, give_up_at)
+            lane = self._by_aggregate[aggregate] = Lane.of(stored, give_up_at)
+            lane.is_bulk = bulk_at is not None
+            lane.claim_at = bulk_at or 0.0  # other new lanes are claimed first
             self.schedule(lane)
             return
-        self._resize(lane, lane.size_bytes + len(one.message.payload))
-        self._free_dropped(lane, lane.add(one, give_up_at))
+        self._resize(lane, lane.size_bytes + len(stored.message.payload))
+        self._free_dropped(lane, lane.add(stored, give_up_at))
         if lane.claim_ticket is not None and lane.is_owned:
             self.schedule(lane)
 
@@ -258,14 +264,18 @@ class LaneTable:
         if not lane.waiting:
             self._end(lane)
         elif lane.is_owned:
-            self._ready.append(lane)
+            ready = self._ready_in_bulks if lane.is_bulk else self._ready
+            ready.append(lane)
             self.on_ready()
         else:
             self._claims.put(lane)
             self.on_waiting()
 
     def take_ready(self) -> Lane | None:
-        """Take the next lane that is ready to send, if there is one."""
+        """Take the next lane that is ready to send, if any. Bulks get every second turn."""
+        self._is_turn_of_bulks = not self._is_turn_of_bulks
+        if self._ready_in_bulks and (self._is_turn_of_bulks or not self._ready):
+            return self._ready_in_bulks.popleft()
         return self._ready.popleft() if self._ready else None
 
     def next_claim_at(self) -> float | None:
@@ -300,6 +310,7 @@ class LaneTable:
         """Remove and return all waiting messages, without freeing their capacity."""
         dropped = [one for lane in list(self._by_aggregate.values()) for one in self.drop(lane)]
         self._ready.clear()
+        self._ready_in_bulks.clear()
         self._claims.clear()
         return dropped
 

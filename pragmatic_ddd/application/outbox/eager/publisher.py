@@ -11,10 +11,14 @@ anything fails, the rows are still in the outbox and the relay sends them.
 
 Without a broker, the send itself may mark the rows as sent; see ``ports.outbox_claim``. The worker
 then continues the lane, and the coordinator is not involved.
+
+In an ``Application``, a bulk goes to the relay of the same process, which sends it in batches. If
+there is none, the lanes of bulks take turns with the others.
 """
 
 import datetime as dt
 import logging
+import math
 import os
 import threading
 import time
@@ -27,7 +31,12 @@ import attrs
 from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type, offers
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig, mode_of
+from pragmatic_ddd.application.outbox.config import (
+    BULK_SIZE,
+    EagerPoolConfig,
+    OutboxRelayConfig,
+    mode_of,
+)
 from pragmatic_ddd.application.outbox.delivery.failure_classification import (
     BrokerHealth,
     ResultClassifier,
@@ -106,6 +115,9 @@ class EagerOutboxPublisher:
     _threads: list[threading.Thread] = attrs.field(init=False)
     _worker_count: int = attrs.field(init=False)  # without those that were replaced
     _is_held: bool = attrs.field(default=False, init=False)
+    _bulk_size: float = attrs.field(default=math.inf, init=False)
+    _drain_relay: Callable[[float], bool] | None = attrs.field(default=None, init=False)
+    _bulk_give_up_at: float = attrs.field(init=False)  # for the last bulk that went to the relay
 
     def __attrs_post_init__(self) -> None:
         self.config.check_against(self.publisher.longest_call)
@@ -130,6 +142,17 @@ class EagerOutboxPublisher:
         self._starting = threading.Lock()
         self._threads = []
         self._worker_count = 0
+        self._bulk_give_up_at = -math.inf
+
+    def _separate_bulks(self, drain_relay: Callable[[float], bool] | None) -> None:
+        """Keep bulks from delaying other commits. ``Application`` calls this.
+
+        Args:
+            drain_relay: If this process runs a relay, waits up to the given seconds until that has
+                nothing left to send, and returns whether it has.
+        """
+        self._bulk_size = BULK_SIZE
+        self._drain_relay = drain_relay
 
     def reserve(self, count: int) -> Reservation | None:
         """Reserve queue capacity for events that are about to be inserted.
@@ -140,6 +163,8 @@ class EagerOutboxPublisher:
             rows are inserted unclaimed, and the relay can take them immediately.
         """
         if self.health.probe_in > _ZERO or mode_of(self.store) is not OutboxMode.RELAY:
+            return None
+        if self._is_for_relay(count):
             return None
         token = os.urandom(16).hex()
         if not self._queue.reserve(token, count, self._end_of_grace()):
@@ -165,7 +190,13 @@ class EagerOutboxPublisher:
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
         """Wait until no messages are queued or in flight. Return ``False`` on timeout."""
         check_type("timeout", timeout, dt.timedelta)
-        return self._queue.wait_until_idle(timeout.total_seconds())
+        end = time.monotonic() + timeout.total_seconds()
+        if not self._queue.wait_until_idle(timeout.total_seconds()):
+            return False
+        # A script that exits after its commit expects a bulk to be sent like any other message.
+        if self._drain_relay is None or self.monotonic() > self._bulk_give_up_at:
+            return True
+        return self._drain_relay(end - time.monotonic())
 
     def shutdown(self) -> bool:
         """Send queued messages for up to ``pool.shutdown_timeout``, release the rest and stop.
@@ -181,7 +212,7 @@ class EagerOutboxPublisher:
         was_shut_down = queue.is_aborted
         queue.close()
         if not was_shut_down:
-            queue.wait_until_idle(self.pool.shutdown_timeout.total_seconds())
+            self.wait_until_idle(self.pool.shutdown_timeout)
         queue.close(abort=True)
         # A second call waits, too: the first may have come from a signal handler that had
         # interrupted a transaction, whose locks kept the results from being written.
@@ -208,6 +239,9 @@ class EagerOutboxPublisher:
     def _end_of_grace(self) -> float:
         return self.monotonic() + self.config.grace.total_seconds()
 
+    def _is_for_relay(self, count: int) -> bool:
+        return count >= self._bulk_size and self._drain_relay is not None
+
     def _announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
         token = None if reservation is None else reservation.claim_token
         if not stored or mode_of(self.store) is not OutboxMode.RELAY:
@@ -217,7 +251,13 @@ class EagerOutboxPublisher:
         if token is None and self.health.is_away:
             self._leave_to_relay(len(stored))
             return
-        if self._queue.put(stored, token=token, give_up_at=self._end_of_grace()):
+        if token is None and self._is_for_relay(len(stored)):
+            self._bulk_give_up_at = self._end_of_grace()
+            self._queue.leave_behind(stored)
+            self._leave_to_relay(0)  # the metric would report an overload
+            return
+        is_bulk = len(stored) >= self._bulk_size
+        if self._queue.put(stored, token=token, give_up_at=self._end_of_grace(), is_bulk=is_bulk):
             self._start_threads()
             return
         self._queue.leave_behind(stored)

@@ -94,7 +94,14 @@ class EagerQueue:
         with self._lock:
             return self._capacity.unreserve(token)
 
-    def put(self, stored: Sequence[StoredMessage], *, token: str | None, give_up_at: float) -> bool:
+    def put(
+        self,
+        stored: Sequence[StoredMessage],
+        *,
+        token: str | None,
+        give_up_at: float,
+        is_bulk: bool = False,
+    ) -> bool:
         """Queue all of the messages or none, and return whether they were accepted."""
         with self._lock:
             is_reserved = token is not None and self._capacity.unreserve(token)
@@ -104,8 +111,9 @@ class EagerQueue:
             if self._closing or not fits:
                 return False
             self._capacity.held += len(stored)
-            for one in stored:
-                self._lanes.put(one, give_up_at)
+            bulk_at = self.monotonic() if is_bulk else None
+            for message in stored:
+                self._lanes.put(message, give_up_at, bulk_at)
             return True
 
     def leave_behind(self, stored: Sequence[StoredMessage]) -> None:

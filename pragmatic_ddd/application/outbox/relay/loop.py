@@ -12,6 +12,7 @@ coordinate only through their claims, so any number can run on any number of hos
 
 import datetime as dt
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -51,6 +52,7 @@ _logger = logging.getLogger(__name__)
 
 _ZERO = dt.timedelta()
 _MIN_SLEEP = dt.timedelta(milliseconds=1)
+_DRAIN_POLL_SECONDS = 0.005
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -88,6 +90,8 @@ class OutboxRelay:
     _pace: "RelayPace" = attrs.field(init=False)
     _wake_up: WakeUp = attrs.field(init=False)
     _stopping: bool = attrs.field(default=False, init=False)
+    # The start of the last round that found nothing to send.
+    _drained_at: float = attrs.field(default=-math.inf, init=False)
     # Reentrant: a signal handler may call shutdown() in the thread that runs the relay.
     _running: threading.RLock = attrs.field(init=False)
     _is_running: bool = attrs.field(init=False)
@@ -231,6 +235,16 @@ class OutboxRelay:
         self._pace.poll_interval.is_adaptive = True
         self._pace.poll_interval.is_postponed = unless
 
+    def _wait_until_drained(self, seconds: float) -> bool:
+        """Wait for a new round that finds nothing to send. Return ``False`` if there is none."""
+        began_at = time.monotonic()
+        self.wake()
+        while self._drained_at < began_at:
+            if self._stopping or time.monotonic() > began_at + seconds:
+                return False
+            time.sleep(_DRAIN_POLL_SECONDS)
+        return True
+
     def wake(self) -> None:
         """End the relay's current sleep. This only reduces latency; polling finds every message."""
         self._wake_up.notify()
@@ -297,7 +311,11 @@ class OutboxRelay:
             self._wake_up.clear()
             self._heartbeat.expect_round_in(0.0)
             try:
-                delay = self._after_round(self._rounds.next())
+                began_at = time.monotonic()
+                done = self._rounds.next()
+                if not done.claimed:
+                    self._drained_at = began_at
+                delay = self._after_round(done)
                 errors.reset()
                 self._heartbeat.round_ended()
             except BaseException as error:  # the thread's outermost frame
