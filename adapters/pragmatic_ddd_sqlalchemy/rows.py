@@ -175,7 +175,7 @@ def entry_of(row: Row) -> OutboxEntry:
         failures=failures,
         last_error=last_error,
         created_at=utc(created_at),
-        due_at=utc(due_at),
+        due_at=max(utc(due_at), utc(created_at)),  # an earlier time only sets the order of claims
         sent_at=None if sent_at is None or utc(sent_at) == UNCONFIRMED_AT else utc(sent_at),
         receipt=receipt,
     )

@@ -35,7 +35,7 @@ class Backend:
     Attributes:
         names: The names of its SQLAlchemy dialects.
         syntax: The pieces from which shared statements are built.
-        outbox: Returns the statements for an outbox table.
+        outbox: Returns the statements for an outbox table and a head start in seconds.
         cdc: Returns those for change data capture. ``None`` if no connector reads this database.
         causes_of: Classifies an error. It knows no cause for an error of another database.
         connections: The limits, settings and idle timeouts of connections.
@@ -55,7 +55,7 @@ class Backend:
 
     names: tuple[str, ...]
     syntax: ISyntax
-    outbox: Callable[[sa.Table, sa.Dialect], IOutboxDialect]
+    outbox: Callable[[sa.Table, sa.Dialect, int], IOutboxDialect]
     cdc: Callable[[sa.Table, sa.Dialect], CdcSql] | None
     causes_of: Callable[[DBAPIError], Cause]
     connections: IConnections

@@ -75,13 +75,13 @@ def is_embedded(dialect: sa.Dialect) -> bool:
     return backend is not None and backend.server is None
 
 
-def outbox_dialect(table: sa.Table, dialect: sa.Dialect) -> IOutboxDialect:
-    """Return the statements for an outbox table.
+def outbox_dialect(table: sa.Table, dialect: sa.Dialect, head_start: int = 0) -> IOutboxDialect:
+    """Return the statements for an outbox table, with a head start in seconds.
 
     Raises:
         OutboxSchemaError: The database is not supported.
     """
-    return backend_of(dialect).outbox(table, dialect)
+    return backend_of(dialect).outbox(table, dialect, head_start)
 
 
 def force_index(query: SelectT, table: sa.Table, index: str) -> SelectT:

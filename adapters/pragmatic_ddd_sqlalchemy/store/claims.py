@@ -51,6 +51,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.rows import NO_TOKEN, as_json, claimed_of, truncated
 from pragmatic_ddd_sqlalchemy.sql import Sql
+from pragmatic_ddd_sqlalchemy.store.head_start import RetryHeadStart
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
@@ -78,6 +79,7 @@ class Claimer:
     dialect: IOutboxDialect
     transactions: StoreTransactions
     outages: Outages
+    retry_head_start: RetryHeadStart | None = None
     # The row ids and tokens of claims that failed, but may have been committed.
     _in_doubt: set[tuple[int, str]] = attrs.field(factory=set, init=False)
     # The number of rows at which the last batch reached its byte limit. The next claim starts with
@@ -89,6 +91,8 @@ class Claimer:
     _resume_until: float = attrs.field(default=0.0, init=False)
     _terminate_at: float = attrs.field(default=0.0, init=False)
     _expects_rows: bool = attrs.field(default=True, init=False)
+    # Whether the last claim may have left due rows behind. Only then does their order matter.
+    _has_left_rows: bool = attrs.field(default=False, init=False)
 
     def claim_pending(
         self, batch_size: int, lease_seconds: float, confirmed_token: str | None
@@ -240,16 +244,21 @@ class Claimer:
         self, connection: sa.Connection, batch_size: int, confirmed: str, due_from: str | None
     ) -> Locked:
         """Lock due rows, and return as many as fit the batch size and the byte limit."""
+        if self._has_left_rows and self.retry_head_start is not None:
+            self.retry_head_start.give(connection)
         limit = min(batch_size, 2 * (self._cutoff or batch_size))
         statement, position = self.dialect.statements.lock_due, {}
         if due_from is not None and self.dialect.lock_due_from is not None:
             statement, position = self.dialect.lock_due_from, {"due_from": due_from}
         while True:
             parameters = {"limit": limit, "confirmed": confirmed, **position}
-            rows = _isolate_expired(_lock(connection, statement, parameters))
+            due = _lock(connection, statement, parameters)
+            rows = _isolate_expired(due)
             cutoff = self._cutoff = batch_cutoff(map(_payload_bytes, rows))
             if cutoff or len(rows) < limit or limit == batch_size:
-                return Locked(rows[:cutoff])
+                rows = rows[:cutoff]
+                self._has_left_rows = len(due) == limit or len(rows) < len(due)
+                return Locked(rows)
             limit = batch_size
 
     def _note_position(

@@ -12,6 +12,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 
+from pragmatic_ddd.application.outbox.config import BULK_SIZE
 from pragmatic_ddd.errors import OutboxSchemaError, UnitOfWorkError
 from pragmatic_ddd.ports.outbox_message import (
     ClaimedMessage,
@@ -115,6 +116,7 @@ class Inserter:
     dialect: IOutboxDialect
     location: TableLocation
     largest_record_bytes: int
+    head_start: int = 0  # in seconds, for the messages of a small commit
 
     def store(
         self,
@@ -140,7 +142,8 @@ class Inserter:
             if mode is OutboxMode.CDC:
                 inserted = self.dialect.insert_unconfirmed(connection, rows)
             else:
-                inserted = self.dialect.insert(connection, rows, reservation)
+                head_start = self.head_start if len(messages) < BULK_SIZE else 0
+                inserted = self.dialect.insert(connection, rows, reservation, head_start)
             if first := next(iter(inserted.values()), None):
                 self.location.check_default_schema(connection, first.default_schema)
         except SQLAlchemyError as error:

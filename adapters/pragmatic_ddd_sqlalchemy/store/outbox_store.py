@@ -56,6 +56,7 @@ from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, CdcRows
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer
+from pragmatic_ddd_sqlalchemy.store.head_start import HEAD_START_SECONDS, RetryHeadStart
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.listener import Listener, check_can_listen
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
@@ -128,6 +129,10 @@ class SqlAlchemyOutboxStore:
     notify: bool = attrs.field(default=False, validator=of_type(bool), kw_only=True)
     mode: OutboxMode = attrs.field(default=OutboxMode.RELAY, converter=checked_mode, kw_only=True)
     largest_record_bytes: int = attrs.field(default=LARGEST_RECORD_BYTES, kw_only=True)
+    # Set by ``Application``; see ``store.head_start``.
+    _has_head_start: bool = attrs.field(
+        default=False, kw_only=True, alias="_has_head_start", repr=False
+    )
     cdc: CdcRows = attrs.field(init=False, repr=False)
     # Whether the latest look found no unconfirmed rows.
     _is_released: bool = attrs.field(default=False, init=False, repr=False)
@@ -146,10 +151,11 @@ class SqlAlchemyOutboxStore:
         if self.mode is not OutboxMode.RELAY and backend.cdc is None:
             raise ConfigurationError([NEEDS_SERVER])
         watch_errors(self.engine.dialect)
-        self._dialect = outbox_dialect(self.table, self.engine.dialect)
+        head_start = HEAD_START_SECONDS if self._has_head_start else 0
+        self._dialect = outbox_dialect(self.table, self.engine.dialect, head_start)
         location = TableLocation(self.engine, self.table)
         self._inserter = Inserter(
-            self.table, self.horizon, self._dialect, location, self.largest_record_bytes
+            self.table, self.horizon, self._dialect, location, self.largest_record_bytes, head_start
         )
         self._store_transactions = StoreTransactions(
             self.engine,
@@ -158,7 +164,12 @@ class SqlAlchemyOutboxStore:
             StorePool(self.engine, self.separate_pool),
             begin_write=begin_with_idle_limit,
         )
-        self._claimer = Claimer(self._dialect, self._store_transactions, outages_of(self.engine))
+        self._claimer = Claimer(
+            self._dialect,
+            self._store_transactions,
+            outages_of(self.engine),
+            RetryHeadStart(self._dialect.statements) if head_start else None,
+        )
         self._maintenance = Maintenance(
             self._dialect.statements, self._store_transactions, self.horizon, self.archive
         )

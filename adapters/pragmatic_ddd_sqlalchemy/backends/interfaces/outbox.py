@@ -3,6 +3,9 @@
 The text of a statement does not depend on the number of rows: a batch is passed as one JSON
 parameter, ``:batch``. Statements named ``lock_*`` skip rows that another transaction has locked,
 except ``lock_dead_letters``, which waits.
+
+Rows are claimed by due time. With a head start, the statements that make a row due at once set
+that time earlier, so that the row passes bulks; see ``store.head_start``.
 """
 
 import functools
@@ -128,6 +131,9 @@ class Statements(Generic[T]):
         lock_stragglers: Selects up to ``limit`` unclaimed rows that are due later than a newer row
             of their aggregate, with the ``due_at`` of that newer row.
         move_due: Sets ``due_at``.
+        lock_due_again: Selects, among ``limit`` blocking rows, the retries and expired claims that
+            have become due within the head start.
+        give_head_start: Moves ``due_at`` back by the head start, by id.
         mark_sent: Fenced. A row that is already SENT with the same token is not changed.
         release: Fenced.
         count_attempt: Fenced. Adds one attempt.
@@ -163,6 +169,8 @@ class Statements(Generic[T]):
     unclaimed: T
     lock_stragglers: T
     move_due: T
+    lock_due_again: T
+    give_head_start: T
     mark_sent: T
     release: T
     count_attempt: T
@@ -189,8 +197,10 @@ class Statements(Generic[T]):
     delete: T
 
 
-def names_of(table: sa.Table, dialect: sa.Dialect) -> dict[str, str | sa.Table]:
-    """Return the table and the quoted names of its indexes, by their placeholders."""
+def names_of(
+    table: sa.Table, dialect: sa.Dialect, head_start: int = 0
+) -> dict[str, str | sa.Table]:
+    """Return the table, its quoted index names and the head start in seconds, by placeholder."""
     preparer = dialect.identifier_preparer
     names = {
         suffix: preparer.quote(index_name(table, suffix))
@@ -198,6 +208,7 @@ def names_of(table: sa.Table, dialect: sa.Dialect) -> dict[str, str | sa.Table]:
     }
     return {
         "outbox": table,
+        "head_start": str(head_start),
         "claimed_columns": ", ".join(f"o.{column}" for column in CLAIMED_COLUMNS),
         "entry_columns": ", ".join(f"o.{column}" for column in ENTRY_COLUMNS),
         **{placeholder: name.replace(":", r"\:") for placeholder, name in names.items()},
@@ -266,8 +277,11 @@ class IOutboxDialect(Protocol):
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
+        head_start: int = 0,
     ) -> dict[str, Inserted]:
         """Insert rows in order in the open transaction, and claim those that are eligible.
+
+        The other rows are due ``head_start`` seconds before their creation.
 
         Returns:
             For each message id, the row id and whether the row was claimed on insert.

@@ -65,6 +65,9 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
     "parked_until": """UTC_TIMESTAMP(6) + INTERVAL LEAST(GREATEST(
     TIMESTAMPDIFF(MICROSECOND, o.created_at, UTC_TIMESTAMP(6)), 60000000), 3600000000)
     MICROSECOND""",
+    "due_first": "LEAST(o.created_at, UTC_TIMESTAMP(6)) - INTERVAL {head_start} SECOND",
+    "has_just_become_due": """o.due_sort
+    BETWEEN UTC_TIMESTAMP(6) - INTERVAL {head_start} SECOND AND UTC_TIMESTAMP(6)""",
     # With ORDER BY id alone, MySQL would read and sort all rows of the aggregate.
     "oldest_p": "ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1",
     # MySQL cannot lock a JSON_TABLE and needs OF. MariaDB lacks OF and ignores this comment.
@@ -125,6 +128,19 @@ UPDATE JSON_TABLE(:batch, '$[*]' COLUMNS (
 {by_id}
 SET o.due_at = b.due_at
 """,
+    lock_due_again="""
+SELECT o.id
+FROM (
+    SELECT o.id FROM (
+        SELECT h.id, h.due_sort FROM {outbox} AS h FORCE INDEX ({hindered})
+        WHERE h.hindered = 1 LIMIT :limit
+    ) AS o WHERE {has_just_become_due} LIMIT :limit
+) AS b
+{by_id}
+WHERE {has_just_become_due}
+FOR UPDATE {of_o} SKIP LOCKED
+""",
+    give_head_start="UPDATE {ids} {by_id} SET o.due_at = o.due_at - INTERVAL {head_start} SECOND",
     mark_sent="""
 UPDATE JSON_TABLE(:batch, '$[*]' COLUMNS (
     id BIGINT PATH '$.id', claim_token {key} PATH '$.claim_token',
@@ -137,7 +153,7 @@ WHERE o.status IN ('PENDING', 'PROCESSING', 'SENT')
     release="""
 UPDATE {id_and_token}
 {by_id} AND o.claim_token = b.claim_token
-SET o.due_at = LEAST(o.created_at, UTC_TIMESTAMP(6)), o.claim_token = NULL, o.status = 'PENDING'
+SET o.due_at = {due_first}, o.claim_token = NULL, o.status = 'PENDING'
 WHERE o.status IN ('PENDING', 'PROCESSING')
 """,
     count_attempt="""
@@ -229,7 +245,7 @@ FOR UPDATE {of_o} SKIP LOCKED
 """,
     reset_due="""
 UPDATE {ids} {by_id}
-SET o.due_at = IF(o.claim_token IS NULL, LEAST(o.created_at, UTC_TIMESTAMP(6)),
+SET o.due_at = IF(o.claim_token IS NULL, {due_first},
         UTC_TIMESTAMP(6) + INTERVAL LEAST(
             TIMESTAMPDIFF(MICROSECOND, o.claimed_at, o.due_at), :horizon * 1000000) MICROSECOND),
     o.claimed_at = IF(o.claim_token IS NULL, NULL, UTC_TIMESTAMP(6)),
@@ -266,7 +282,7 @@ FOR UPDATE {of_o}
     replay="""
 UPDATE {ids} {by_id}
 SET o.attempts = 0, o.failures = 0, o.claim_token = NULL, o.sent_at = NULL,
-    o.due_at = LEAST(o.created_at, UTC_TIMESTAMP(6)), o.status = 'PENDING'
+    o.due_at = {due_first}, o.status = 'PENDING'
 """,
     skip="""
 UPDATE {ids} {by_id}
@@ -278,7 +294,7 @@ SELECT o.id FROM {parked} FOR UPDATE {of_o} SKIP LOCKED
 """,
     find_parked="SELECT o.id FROM {parked} LIMIT 1",
     wake="""
-UPDATE {ids} {by_id} SET o.due_at = LEAST(o.created_at, UTC_TIMESTAMP(6))
+UPDATE {ids} {by_id} SET o.due_at = {due_first}
 """,
     lock_purgeable="""
 SELECT o.id FROM {outbox} AS o FORCE INDEX ({ended})
@@ -375,9 +391,9 @@ class MySqlDialect:
     _lock_successors: Sql
 
     @classmethod
-    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect, head_start: int = 0) -> Self:
         """Build the statements for a table."""
-        names = FRAGMENTS | names_of(table, dialect)
+        names = FRAGMENTS | names_of(table, dialect, head_start)
         return cls(
             statements=render_all(STATEMENTS, names),
             find_due=render(_FIND_DUE, names),
@@ -398,8 +414,9 @@ class MySqlDialect:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
+        head_start: int = 0,
     ) -> dict[str, Inserted]:
-        return self._insert.insert(connection, rows, reservation)
+        return self._insert.insert(connection, rows, reservation, head_start)
 
     def insert_unconfirmed(
         self, connection: sa.Connection, rows: Sequence[dict[str, Any]]

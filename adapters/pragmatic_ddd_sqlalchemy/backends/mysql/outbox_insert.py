@@ -70,7 +70,7 @@ INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_versio
 VALUES (
     IF(:default_schema IS NULL OR CAST(DATABASE() AS BINARY) = :default_schema, :message_id, NULL),
     :aggregate_type, :aggregate_id, :aggregate_version, :event_index, :event_type, :event_version,
-    :payload, :headers, 'PENDING', 0, 0, UTC_TIMESTAMP(6) + INTERVAL :grace SECOND,
+    :payload, :headers, 'PENDING', 0, 0, UTC_TIMESTAMP(6) + INTERVAL :due_in SECOND,
     :claim_token, IF(:claim_token IS NULL, NULL, UTC_TIMESTAMP(6)), UTC_TIMESTAMP(6))
 """
 
@@ -119,17 +119,20 @@ class MySqlInsert:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
+        head_start: int,
     ) -> dict[str, Inserted]:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
         limits_of(connection).check_packet_size(rows)
         claims = self._claims(connection, rows, reservation)
         if len(rows) == 1:
-            inserted = self._insert_lone_row(connection, rows[0], claims.reservations[0])
+            inserted = self._insert_lone_row(
+                connection, rows[0], claims.reservations[0], head_start
+            )
             if inserted is not None:
                 return inserted
         clock = claims.clock or self._read_clock(connection)
         values = [
-            row | _initial_state(clock, claim)
+            row | _initial_state(clock, claim, head_start)
             for row, claim in zip(rows, claims.reservations, strict=True)
         ]
         self._insert.execute_many(connection, values)
@@ -140,13 +143,17 @@ class MySqlInsert:
     ) -> dict[str, Inserted]:
         """Insert rows for a connector; see ``IOutboxDialect.insert_unconfirmed``."""
         limits_of(connection).check_packet_size(rows)
-        state = _initial_state(self._read_clock(connection), None) | _UNCONFIRMED_STATE
+        state = _initial_state(self._read_clock(connection), None, 0) | _UNCONFIRMED_STATE
         values = [row | state for row in rows]
         self._insert_unconfirmed.execute_many(connection, values)
         return self._read_ids(connection, values)
 
     def _insert_lone_row(
-        self, connection: sa.Connection, row: dict[str, Any], claim: Reservation | None
+        self,
+        connection: sa.Connection,
+        row: dict[str, Any],
+        claim: Reservation | None,
+        head_start: int,
     ) -> dict[str, Inserted] | None:
         """Insert a row, or return ``None`` if the session's default database is not known."""
         default_schema = None  # it is irrelevant for a table with a schema
@@ -158,7 +165,7 @@ class MySqlInsert:
         parameters = {
             "default_schema": default_schema,
             "claim_token": None if claim is None else claim.claim_token,
-            "grace": 0 if claim is None else claim.grace.total_seconds(),
+            "due_in": -head_start if claim is None else claim.grace.total_seconds(),
         }
         try:
             result = self._insert_one.execute(connection, row | parameters)
@@ -242,7 +249,9 @@ def _naive_utc(clock: dt.datetime | str) -> dt.datetime:
     return utc(clock).replace(tzinfo=None)
 
 
-def _initial_state(clock: dt.datetime, claim: Reservation | None) -> dict[str, Any]:
+def _initial_state(
+    clock: dt.datetime, claim: Reservation | None, head_start: int
+) -> dict[str, Any]:
     """Return the status, claim and time columns of a new row."""
     return {
         "status": "PENDING",
@@ -250,6 +259,8 @@ def _initial_state(clock: dt.datetime, claim: Reservation | None) -> dict[str, A
         "failures": 0,
         "claim_token": None if claim is None else claim.claim_token,
         "claimed_at": None if claim is None else clock,
-        "due_at": clock if claim is None else clock + claim.grace,
+        "due_at": clock - dt.timedelta(seconds=head_start)
+        if claim is None
+        else clock + claim.grace,
         "created_at": clock,
     }

@@ -57,6 +57,9 @@ FRAGMENTS = {
         AND o.created_at > clock_timestamp() + interval '1 second'))""",
     "parked_until": """clock_timestamp() + LEAST(
     GREATEST(clock_timestamp() - o.created_at, interval '1 minute'), interval '1 hour')""",
+    "due_first": "LEAST(o.created_at, clock_timestamp()) - interval '{head_start} seconds'",
+    "has_just_become_due": """CASE WHEN o.status IN ('PENDING', 'PROCESSING') THEN o.due_at
+    BETWEEN clock_timestamp() - interval '{head_start} seconds' AND clock_timestamp() END""",
 }
 
 # lock_due hashes the aggregates that have a blocking row, and probes only their rows. Probes can be
@@ -117,6 +120,21 @@ UPDATE {outbox} AS o SET due_at = b.due_at
 FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, due_at timestamptz)
 WHERE o.id = b.id AND {few_ids}
 """,
+    lock_due_again="""
+SELECT o.id FROM {outbox} AS o
+WHERE o.id = ANY (ARRAY(
+    SELECT o.id FROM (
+        SELECT h.id, h.status, h.due_at FROM {outbox} AS h
+        WHERE h.status NOT IN ('SENT', 'SKIPPED')
+            AND (h.status <> 'PENDING' OR h.failures > 0 OR h.claim_token IS NOT NULL)
+        ORDER BY h.aggregate_type, h.aggregate_id, h.id LIMIT :limit
+    ) AS o WHERE {has_just_become_due}
+)) AND {has_just_become_due}
+FOR UPDATE OF o SKIP LOCKED
+""",
+    give_head_start="""
+UPDATE {outbox} AS o SET due_at = o.due_at - interval '{head_start} seconds' WHERE o.id IN ({ids})
+""",
     mark_sent="""
 UPDATE {outbox} AS o
 SET status = 'SENT', sent_at = COALESCE(o.sent_at, clock_timestamp()), last_error = NULL,
@@ -127,7 +145,7 @@ WHERE o.id = b.id AND o.claim_token = b.claim_token
 """,
     release="""
 UPDATE {outbox} AS o
-SET status = 'PENDING', claim_token = NULL, due_at = LEAST(o.created_at, clock_timestamp())
+SET status = 'PENDING', claim_token = NULL, due_at = {due_first}
 FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text)
 WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open} AND {few_ids}
 """,
@@ -225,7 +243,7 @@ FOR UPDATE OF o SKIP LOCKED
 """,
     reset_due="""
 UPDATE {outbox} AS o
-SET due_at = CASE WHEN o.claim_token IS NULL THEN LEAST(o.created_at, clock_timestamp())
+SET due_at = CASE WHEN o.claim_token IS NULL THEN {due_first}
         ELSE clock_timestamp() + LEAST(
             o.due_at - o.claimed_at, make_interval(secs => CAST(:horizon AS float))) END,
     claimed_at = CASE WHEN o.claim_token IS NOT NULL THEN clock_timestamp() END,
@@ -262,7 +280,7 @@ FOR UPDATE OF o
     replay="""
 UPDATE {outbox} AS o
 SET status = 'PENDING', attempts = 0, failures = 0, claim_token = NULL, sent_at = NULL,
-    due_at = LEAST(o.created_at, clock_timestamp())
+    due_at = {due_first}
 WHERE o.id IN ({ids})
 """,
     skip="""
@@ -280,7 +298,7 @@ SELECT o.id FROM {aggregates}, LATERAL ({parked_of_b} {in_index_order} LIMIT 1) 
 WHERE {few_aggregates} LIMIT 1
 """,
     wake="""
-UPDATE {outbox} AS o SET due_at = LEAST(o.created_at, clock_timestamp())
+UPDATE {outbox} AS o SET due_at = {due_first}
 WHERE o.id IN ({ids})
 """,
     # Without the CASE, statistics from before any row was sent would lead to a table scan.
@@ -329,7 +347,8 @@ INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_versio
     claim_token, claimed_at, created_at)
 SELECT n.message_id, n.aggregate_type, n.aggregate_id, n.aggregate_version, n.event_index,
     n.event_type, n.event_version, n.payload, n.headers, 'PENDING', 0, 0,
-    CASE WHEN n.owned THEN n.clock + make_interval(secs => CAST(:grace AS float)) ELSE n.clock END,
+    n.clock + make_interval(secs =>
+        CASE WHEN n.owned THEN CAST(:grace AS float) ELSE -CAST(:head_start AS float) END),
     CASE WHEN n.owned THEN CAST(:claim_token AS text) END,
     CASE WHEN n.owned THEN n.clock END,
     n.clock
@@ -454,9 +473,11 @@ class _PostgreSqlInsert:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
+        head_start: int = 0,
     ) -> dict[str, Inserted]:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
         sql, parameters = self._statement(rows, reservation)
+        parameters["head_start"] = float(head_start)  # the driver chooses a type per integer
         return {
             message_id: Inserted(id=row_id, owned=owned, default_schema=schema)
             for message_id, row_id, owned, schema in sql.execute(connection, parameters).all()
@@ -491,9 +512,9 @@ class PostgreSqlDialect:
     _dead_letter: Sql
 
     @classmethod
-    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect, head_start: int = 0) -> Self:
         """Build the statements for a table."""
-        names = FRAGMENTS | names_of(table, dialect)
+        names = FRAGMENTS | names_of(table, dialect, head_start)
         return cls(
             statements=render_all(STATEMENTS, names),
             insert=_PostgreSqlInsert.for_table(table, dialect),
@@ -512,8 +533,9 @@ class PostgreSqlDialect:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
+        head_start: int = 0,
     ) -> dict[str, Inserted]:
-        return self._insert.insert(connection, rows, reservation)
+        return self._insert.insert(connection, rows, reservation, head_start)
 
     def insert_unconfirmed(
         self, connection: sa.Connection, rows: Sequence[dict[str, Any]]

@@ -43,6 +43,8 @@ FRAGMENTS = {
 ) AS b
 JOIN {outbox} AS o ON o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
 WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > {now}""",
+    "due_first": """(strftime('%Y-%m-%d %H:%M:%f', min(o.created_at, {now}),
+    '-{head_start} seconds') || '000')""",
     "now": "(strftime('%Y-%m-%d %H:%M:%f', 'now') || '000')",
     "ids": "SELECT value FROM json_each(:batch)",
     "id_and_token": """(
@@ -103,6 +105,21 @@ FROM (
 ) AS b
 WHERE o.id = b.id
 """,
+    lock_due_again="""
+SELECT o.id FROM (
+    SELECT h.id, h.status, h.due_at FROM {outbox} AS h INDEXED BY {hindered}
+    WHERE h.status NOT IN ('SENT', 'SKIPPED')
+        AND (h.status <> 'PENDING' OR h.failures > 0 OR h.claim_token IS NOT NULL)
+    LIMIT :limit
+) AS o
+WHERE o.status <> 'FAILED' AND o.due_at
+    BETWEEN strftime('%Y-%m-%d %H:%M:%f', 'now', '-{head_start} seconds') || '000' AND {now}
+""",
+    give_head_start="""
+UPDATE {outbox} AS o
+SET due_at = strftime('%Y-%m-%d %H:%M:%f', o.due_at, '-{head_start} seconds') || '000'
+WHERE o.id IN ({ids})
+""",
     mark_sent="""
 UPDATE {outbox} AS o
 SET status = 'SENT', sent_at = COALESCE(o.sent_at, {now}), last_error = NULL,
@@ -117,7 +134,7 @@ WHERE o.id = b.id AND o.claim_token = b.claim_token
 """,
     release="""
 UPDATE {outbox} AS o
-SET status = 'PENDING', claim_token = NULL, due_at = min(o.created_at, {now})
+SET status = 'PENDING', claim_token = NULL, due_at = {due_first}
 FROM {id_and_token}
 WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
 """,
@@ -209,7 +226,7 @@ WHERE {ahead}
 """,
     reset_due="""
 UPDATE {outbox} AS o
-SET due_at = CASE WHEN o.claim_token IS NULL THEN min(o.created_at, {now})
+SET due_at = CASE WHEN o.claim_token IS NULL THEN {due_first}
         ELSE strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', min(:horizon,
             (julianday(o.due_at) - julianday(o.claimed_at)) * 86400.0))) || '000' END,
     claimed_at = CASE WHEN o.claim_token IS NOT NULL THEN {now} END,
@@ -244,7 +261,7 @@ ORDER BY o.id
     replay="""
 UPDATE {outbox} AS o
 SET status = 'PENDING', attempts = 0, failures = 0, claim_token = NULL, sent_at = NULL,
-    due_at = min(o.created_at, {now})
+    due_at = {due_first}
 WHERE o.id IN ({ids})
 """,
     skip="""
@@ -255,7 +272,7 @@ WHERE o.id IN ({ids})
 """,
     lock_parked="SELECT o.id FROM {parked}",
     find_parked="SELECT o.id FROM {parked} LIMIT 1",
-    wake="UPDATE {outbox} AS o SET due_at = min(o.created_at, {now}) WHERE o.id IN ({ids})",
+    wake="UPDATE {outbox} AS o SET due_at = {due_first} WHERE o.id IN ({ids})",
     lock_purgeable="""
 SELECT o.id FROM {outbox} AS o
 WHERE o.sent_at IS NOT NULL AND o.status IN ('SENT', 'SKIPPED') AND o.sent_at
@@ -273,9 +290,8 @@ INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_versio
     claim_token, claimed_at, created_at)
 SELECT n.message_id, n.aggregate_type, n.aggregate_id, n.aggregate_version, n.event_index,
     n.event_type, n.event_version, n.payload, n.headers, 'PENDING', 0, 0,
-    CASE WHEN n.owned
-        THEN strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', :grace)) || '000'
-        ELSE {now} END,
+    strftime('%Y-%m-%d %H:%M:%f', 'now',
+        printf('%+.6f seconds', CASE WHEN n.owned THEN :grace ELSE -:head_start END)) || '000',
     CASE WHEN n.owned THEN :claim_token END,
     CASE WHEN n.owned THEN {now} END,
     {now}
@@ -356,11 +372,11 @@ class SqliteDialect:
     _park_successors: Sql
 
     @classmethod
-    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect, head_start: int = 0) -> Self:
         """Build the statements for a table."""
         # RETURNING cannot use the table alias.
         returned = {"returned_columns": ", ".join(CLAIMED_COLUMNS)}
-        names = FRAGMENTS | returned | names_of(table, dialect)
+        names = FRAGMENTS | returned | names_of(table, dialect, head_start)
         return cls(
             statements=render_all(STATEMENTS, names),
             insert=render(_INSERT, names),
@@ -376,8 +392,10 @@ class SqliteDialect:
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
+        head_start: int = 0,
     ) -> dict[str, Inserted]:
-        inserted = self._insert.execute(connection, insert_parameters(rows, reservation))
+        parameters = insert_parameters(rows, reservation) | {"head_start": head_start}
+        inserted = self._insert.execute(connection, parameters)
         # SQLite 3.40 evaluates RETURNING claim_token IS NOT NULL to 1 for a selected NULL.
         return {
             row.message_id: Inserted(id=row.id, owned=row.claim_token is not None)

@@ -29,9 +29,11 @@ def unclaimed_rows(
     sql, row = FilterSql(table, connection.dialect), table.c
     now = database_time(connection, table)
     cutoff = sql.stored(now - due_for)
-    is_overdue = sa.and_(row.status != OutboxStatus.FAILED.value, row.due_at <= cutoff)
+    # A head start puts the due time before the row's creation.
+    due_since = sa.case((row.due_at < row.created_at, row.created_at), else_=row.due_at)
+    is_overdue = sa.and_(row.status != OutboxStatus.FAILED.value, due_since <= cutoff)
     aggregates = (
-        sql.select(_UNSENT, sa.func.min(sa.case((is_overdue, row.due_at))).label("due_at"))
+        sql.select(_UNSENT, sa.func.min(sa.case((is_overdue, due_since))).label("due_at"))
         .group_by(row.aggregate_type, row.aggregate_id)
         .having(sa.func.min(row.id) == sa.func.min(sa.case((is_overdue, row.id))))
         .subquery()
