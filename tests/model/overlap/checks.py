@@ -69,6 +69,8 @@ class Outcome:
             expected = {1 if status == "DONE" else 0}
             if effect in self._ledger.late_successes:  # the new owner may have been first
                 expected = {0, 1} if status == "DONE" else set()
+            if effect in self._ledger.shared_successes:  # nobody else may have handled it
+                expected = {0} if status == "DONE" else set()
             if count not in expected:
                 subscriber, number = effect
                 yield f"event {number} is {status} for {subscriber}, with {count} effect(s)"

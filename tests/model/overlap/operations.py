@@ -31,6 +31,7 @@ class Ledger:
         skipped: The events that an operator has skipped for the main subscriber.
         effects_at_erasure: The effects that existed when an erasure returned.
         late_successes: The calls without a session whose late success was accepted.
+        shared_successes: The calls without a session that a shared commit has marked.
         is_renamed: Whether the main subscriber has its new name.
     """
 
@@ -41,6 +42,7 @@ class Ledger:
     skipped: frozenset[int] = frozenset()
     effects_at_erasure: frozenset[Effect] | None = None
     late_successes: frozenset[Effect] = frozenset()
+    shared_successes: frozenset[Effect] = frozenset()
     is_renamed: bool = False
     _last_number: int = 0
 
@@ -102,8 +104,15 @@ def fail(context: Context) -> None:
 
 def succeed_late(context: Context) -> None:
     """The owner's calls, which used no session, succeed after its claims have expired."""
-    done = context.owner.succeed_late()
+    done = context.owner.succeed(is_late=True)
     context.ledger.late_successes |= set(done)
+    context.owner.release()
+
+
+def succeed_together(context: Context) -> None:
+    """The owner's calls, which used no session, end together and share their mark."""
+    done = context.owner.succeed(is_late=False)
+    context.ledger.shared_successes |= set(done)
     context.owner.release()
 
 
@@ -220,4 +229,4 @@ def _publish(context: Context, *, may_claim_on_insert: bool) -> None:
 Operation = Callable[[Context], None]
 
 # They share the owner's claims, so a scenario has at most one of them.
-OWNER_OPERATIONS = frozenset({finish, fail, succeed_late, shut_down, renew, send})
+OWNER_OPERATIONS = frozenset({finish, fail, succeed_late, succeed_together, shut_down, renew, send})

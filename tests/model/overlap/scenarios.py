@@ -146,11 +146,13 @@ class Group:
 
 _QUEUES = ("plain", "dependent", "latest_only")
 _FAIR = ("fair", "fair_jobs")
+_SHARING = ("plain", "jobs")
 _OUTBOX = ("plain", "jobs")
 _OF_ANYONE = (op.store, op.redeliver, op.work, op.skip)
 _OF_FAIR_LINES = (op.store, op.work, op.skip)
 _OF_OWNER = (op.finish, op.fail)
 _OF_LATE_SUCCESS = (op.succeed_late, op.redeliver, op.work, op.skip)
+_OF_SHARED_MARKS = (op.succeed_together, *_OF_ANYONE)
 _SENDERS = (op.publish, op.publish_unclaimed, op.relay)
 _OF_READ_MODELS = (op.load, op.rebuild, op.publish, op.work, op.finish, op.erase)
 
@@ -166,6 +168,8 @@ GROUPS = (
     Group(["plain"], expired, (op.work, op.skip, op.shut_down), focus=(op.shut_down,)),
     Group(["jobs"], expired, _OF_LATE_SUCCESS, focus=(op.succeed_late,)),
     Group(["unordered"], taken_over, (*_OF_LATE_SUCCESS, op.erase), focus=(op.succeed_late,)),
+    Group(_SHARING, claimed, _OF_SHARED_MARKS, focus=(op.succeed_together,)),
+    Group(_SHARING, expired, _OF_SHARED_MARKS, focus=(op.succeed_together,)),
     Group(_FAIR, pending, _OF_FAIR_LINES, focus=(op.work,)),
     Group(_FAIR, claimed, (*_OF_FAIR_LINES, *_OF_OWNER), focus=(op.work,)),
     Group(_FAIR, expired, (*_OF_FAIR_LINES, *_OF_OWNER), focus=(op.work,)),

@@ -223,14 +223,15 @@ class Process:
                         connection.execute(self._effects.insert(), effect)
                     queue.finished += 1
 
-    def succeed_late(self) -> list[Effect]:
-        """Record the success of each claim's next call, which used no session.
+    def succeed(self, *, is_late: bool) -> list[Effect]:
+        """Record the success of each claim's next call, which used no session, in one commit.
 
         Returns:
             The subscribers and events that the store reports as DONE.
         """
         deliveries = [queue.deliveries[queue.finished] for queue in self.queues]
-        done = self.store.complete_late(deliveries)
+        complete = self.store.complete_late if is_late else self.store.complete_each
+        done = complete(deliveries)
         for queue in self.queues:
             queue.finished += queue.deliveries[queue.finished] in done
         subscribers = {queue.key: queue.subscriber for queue in self.queues}

@@ -1,0 +1,237 @@
+"""A large commit does not delay other work in an application's outbox, and nothing starves."""
+
+import datetime as dt
+import threading
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.outbox.config import BULK_SIZE
+from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.operations.doctor.row_checks import unclaimed_rows
+from pragmatic_ddd_sqlalchemy.store import head_start
+from tests.adapters.app.wiring.test_capabilities import Proxy
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    MILLISECOND,
+    PATIENCE,
+    Step,
+    an_app,
+    change,
+    on_every_database,
+    rows,
+)
+from tests.waiting import eventually
+
+LEASE = dt.timedelta(minutes=1)
+HEAD_START = dt.timedelta(seconds=head_start.HEAD_START_SECONDS)
+_UNCLAIMED = "SELECT id FROM outbox_message WHERE claim_token IS NULL"
+
+
+@pytest.fixture
+def writer(new_engine, monkeypatch):
+    """An application that only stores, so that the test is the relay."""
+    monkeypatch.setattr(head_start, "_INTERVAL_SECONDS", 0.0)
+    app = an_app(new_engine(), roles=[])
+    yield app
+    app.store.close()
+
+
+def commit(app, *aggregates):
+    with app.session() as session, session.begin():
+        for aggregate in aggregates:
+            event = Step(aggregate_id=aggregate, label=aggregate)
+            app.outbox.recorder(session).record("order", aggregate, event)
+
+
+def bulk(name, size=BULK_SIZE):
+    return [f"{name}{number}" for number in range(size)]
+
+
+def send(store, batch_size=1):
+    claimed = store.claim_pending(batch_size=batch_size, lease=LEASE)
+    store.mark_sent([Delivered(claimed=message, receipt="") for message in claimed])
+    return claimed
+
+
+def send_all(store, batch_size=1):
+    return [message for batch in iter(lambda: send(store, batch_size), []) for message in batch]
+
+
+def aggregates_of(claimed):
+    return [message.message.aggregate_id for message in claimed]
+
+
+def age(app, by):
+    """Move all rows into the past."""
+    table = app.store.table
+    with app.engine.connect() as connection:
+        times = connection.execute(sa.select(table.c.id, table.c.due_at, table.c.created_at)).all()
+    for row_id, due_at, created_at in times:
+        earlier = {"due_at": due_at - by, "created_at": created_at - by}
+        change(app.engine, table, table.c.id == row_id, **earlier)
+
+
+@on_every_database
+def test_small_commits_pass_the_bulks_around_them_and_stay_oldest_first(writer):
+    largest_small = bulk("small", BULK_SIZE - 1)
+    commit(writer, *bulk("early"))
+    commit(writer, "reset")
+    commit(writer, *largest_small)
+    commit(writer, *bulk("late"))
+    commit(writer, "code")
+
+    sent = aggregates_of(send_all(writer.store))
+
+    assert sent == ["reset", *largest_small, "code", *bulk("early"), *bulk("late")]
+
+
+@on_every_database
+def test_an_outbox_that_is_wired_by_hand_stays_oldest_first(writer):
+    store = SqlAlchemyOutboxStore(writer.engine, writer.store.table)
+    app = an_app(writer.engine, roles=[], store=store)
+    commit(app, *bulk("early"))
+    commit(app, "reset")
+
+    assert aggregates_of(send_all(store)) == [*bulk("early"), "reset"]
+
+
+@on_every_database
+@pytest.mark.parametrize("batch_size", [1, 7])
+def test_a_small_commit_does_not_pass_a_bulk_of_its_own_aggregate(writer, batch_size):
+    commit(writer, *["shared"] * BULK_SIZE)
+    commit(writer, "shared")
+
+    row_ids = [message.id for message in send_all(writer.store, batch_size)]
+
+    assert len(row_ids) == BULK_SIZE + 1
+    assert row_ids == sorted(row_ids)
+
+
+@on_every_database
+def test_no_commit_passes_a_bulk_that_has_waited_for_the_head_start(writer):
+    commit(writer, *bulk("early"))
+    age(writer, HEAD_START + MILLISECOND)
+    commit(writer, "reset")
+
+    assert aggregates_of(send_all(writer.store)) == [*bulk("early"), "reset"]
+
+
+def retry(app, claimed):
+    failure = FailedTry(claimed=claimed, error="refused", counted=True, retry_in=MILLISECOND)
+    app.store.retry_later([failure])
+
+
+def let_lease_expire(app, _claimed):
+    table = app.store.table
+    just_now = dt.datetime.now(dt.UTC) - dt.timedelta(seconds=1)
+    change(app.engine, table, table.c.claim_token.is_not(None), due_at=just_now)
+
+
+def release(app, claimed):
+    app.store.release([claimed])
+
+
+def replay(app, claimed):
+    failure = FailedTry(claimed=claimed, error="refused", counted=True, retry_in=MILLISECOND)
+    app.store.mark_failed([failure])
+    app.store.replay([claimed.message.message_id])
+
+
+@on_every_database
+@pytest.mark.parametrize("give_back", [retry, let_lease_expire, release, replay])
+def test_a_row_that_is_due_again_keeps_its_place_among_small_commits(writer, give_back):
+    commit(writer, *bulk("early"))
+    commit(writer, "first")
+    (claimed,) = writer.store.claim_pending(batch_size=1, lease=LEASE)
+    give_back(writer, claimed)
+    eventually(lambda: writer.store.next_due_in() is None)
+    commit(writer, "second")
+
+    assert aggregates_of(send_all(writer.store)) == ["first", "second", *bulk("early")]
+
+
+@on_every_database
+def test_new_commits_do_not_starve_an_expired_lease_in_batches_that_have_room(writer):
+    commit(writer, "first")
+    (claimed,) = writer.store.claim_pending(batch_size=100, lease=LEASE)
+    let_lease_expire(writer, claimed)
+
+    sent = []
+    for aggregate in ("second", "third"):
+        commit(writer, aggregate)
+        sent += aggregates_of(send(writer.store, batch_size=100))
+
+    assert "first" in sent
+
+
+@on_every_database
+def test_the_head_start_ends_no_backoff_and_no_lease(writer):
+    commit(writer, "leased", "failed", *bulk("other", 3))
+    _, failed = writer.store.claim_pending(batch_size=2, lease=LEASE)
+    failure = FailedTry(claimed=failed, error="refused", counted=True, retry_in=LEASE)
+    writer.store.retry_later([failure])
+
+    assert aggregates_of(send_all(writer.store)) == bulk("other", 3)
+
+
+@on_every_database
+def test_a_head_start_does_not_count_as_waiting(writer):
+    commit(writer, "reset")
+    [(message_id,)] = rows(writer.engine, "SELECT message_id FROM outbox_message")
+
+    def overdue():
+        with writer.engine.connect() as connection:
+            return list(unclaimed_rows(writer.store.table, LEASE, LEASE, connection))
+
+    entry = writer.store.find(message_id)
+    assert entry.due_at == entry.created_at
+    assert not overdue()
+    age(writer, HOUR)
+    assert "due for 36" in overdue()[0]
+
+
+@on_every_database
+def test_the_relay_sends_a_bulk_in_batches_before_the_shutdown_ends(new_engine, database):
+    app = an_app(new_engine(), {"outbox.poll-interval": "1h", "outbox.batch-size": 50})
+    app.subscriber("ship", event_type=Step)(lambda _: None)
+
+    with app:
+        commit(app, *bulk("order", 200))
+
+    claims = "SELECT status, count(*) FROM outbox_message GROUP BY status, claim_token"
+    assert rows(database, claims) == [("SENT", 50)] * 4
+
+
+class HeldBroker:
+    """An event manager that counts as a broker, and holds its sends until the test allows them."""
+
+    def __init__(self):
+        self.sent = []
+        self.may_send = threading.Event()
+
+    def wrap(self, serializer):
+        self._manager = InMemoryEventManager(serializer)
+        return Proxy(self._manager, {"publish_stored": self._publish})
+
+    def _publish(self, message):
+        assert self.may_send.wait(PATIENCE.total_seconds())
+        self.sent.append(message.aggregate_id)
+        return self._manager.publish_stored(message)
+
+
+def test_without_a_relay_a_small_commit_takes_turns_with_a_bulk(new_engine):
+    broker = HeldBroker()
+    settings = {"outbox.eager.workers": 1}
+    app = an_app(new_engine(), settings, event_manager=broker.wrap, roles="write", durable=False)
+
+    with app:
+        commit(app, *bulk("order", 100))
+        commit(app, "reset")
+        eventually(lambda: not rows(app.engine, _UNCLAIMED))
+        broker.may_send.set()
+
+    assert len(broker.sent) == 101
+    assert broker.sent.index("reset") <= 2
