@@ -52,7 +52,7 @@ def call_on(
     coroutine: Coroutine[Any, Any, T],
     cancel_if: Callable[[], bool] = lambda: False,
 ) -> T:
-    """Run a coroutine on another thread's event loop, with the caller's context variables.
+    """Run a coroutine as a task of an event loop, with the caller's context variables.
 
     A waiting thread polls ``cancel_if``, and stops waiting once that returns true.
 
@@ -60,6 +60,8 @@ def call_on(
         RuntimeError: The loop was closed before the coroutine had finished.
         concurrent.futures.CancelledError: The coroutine was cancelled.
     """
+    if can_await() and running_loop() is loop:  # much cheaper, because it wakes no thread
+        return concurrency.await_only(loop.create_task(coroutine))
     try:
         future = asyncio.run_coroutine_threadsafe(coroutine, loop)
     except RuntimeError:

@@ -28,6 +28,7 @@ class TaskWorkers:
             asyncio.Semaphore(_MAX_BLOCKING_THREADS),
         )
         self._tasks: set[asyncio.Task[None]] = set()
+        self._awaited: dict[concurrent.futures.Future[None], asyncio.Event] = {}
 
     def start(self, name: str, work: Callable[[], None]) -> None:
         def create() -> None:
@@ -67,6 +68,20 @@ class TaskWorkers:
 
     def wait(self, future: "concurrent.futures.Future[None]", seconds: float) -> None:
         wait_on_loop(future, seconds)
+
+    def wait_together(self, future: "concurrent.futures.Future[None]") -> None:
+        is_done = self._awaited.get(future)
+        if is_done is None:  # one wake-up of the loop serves all waiting workers
+            loop = asyncio.get_running_loop()
+            is_done = asyncio.Event()
+            self._awaited[future] = is_done
+
+            def wake(_: object) -> None:
+                with contextlib.suppress(RuntimeError):  # the loop was closed with its tasks
+                    loop.call_soon_threadsafe(lambda: self._awaited.pop(future).set())
+
+            future.add_done_callback(wake)
+        await_only(is_done.wait())
 
     def close(self) -> None:
         self._threads.end()

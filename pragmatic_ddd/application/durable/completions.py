@@ -21,7 +21,6 @@ _logger = logging.getLogger(__name__)
 
 # The workers that a shared commit has released often end their next calls together too.
 _BURST_SECONDS = 0.01
-_WAIT_SECONDS = 60.0
 
 
 @attrs.define(eq=False)
@@ -52,8 +51,7 @@ class SharedCompletions:
         # A batch is marked as a whole or not at all, so it needs its own transaction.
         group = self._join(deliveries[0]) if len(deliveries) == 1 else None
         if group is not None:
-            while not group.settled.done():
-                workers.wait(group.settled, _WAIT_SECONDS)
+            workers.wait_together(group.settled)
             if group.error is not None:
                 raise group.error.with_traceback(None)
             if deliveries[0] in group.marked:

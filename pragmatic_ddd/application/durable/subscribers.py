@@ -32,6 +32,9 @@ class IWorkers(Protocol):
     def wait(self, future: "concurrent.futures.Future[None]", seconds: float) -> None:
         """Wait in a worker until the future is done or the time is up."""
 
+    def wait_together(self, future: "concurrent.futures.Future[None]") -> None:
+        """Wait in a worker until the future is done. Many workers may wait for the same one."""
+
     def close(self) -> None:
         """Stop idle threads."""
 
@@ -55,6 +58,10 @@ class ThreadWorkers:
     def wait(self, future: "concurrent.futures.Future[None]", seconds: float) -> None:
         """Block the worker's thread."""
         concurrent.futures.wait([future], seconds)
+
+    def wait_together(self, future: "concurrent.futures.Future[None]") -> None:
+        """Block the worker's thread."""
+        future.result()
 
     def close(self) -> None:
         """Stop idle threads."""
