@@ -13,6 +13,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import IDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IDatabaseChecks
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 from pragmatic_ddd_sqlalchemy.backends.interfaces.inboxes import InboxStatements
+from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import INotifications
 from pragmatic_ddd_sqlalchemy.backends.interfaces.operations import IOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
 from pragmatic_ddd_sqlalchemy.backends.interfaces.read_models import IReadModelSql
@@ -51,6 +52,7 @@ class Backend:
         catalog: Validates and finds tables.
         deliveries: Its part of the general path for deliveries.
         shortcuts: Optional ways around that path.
+        notifications: Wakes other processes. ``None`` if they can only poll.
     """
 
     names: tuple[str, ...]
@@ -71,3 +73,4 @@ class Backend:
     catalog: ICatalog
     deliveries: IDeliverySql
     shortcuts: Shortcuts = NO_SHORTCUTS
+    notifications: INotifications | None = None

@@ -1,25 +1,20 @@
-"""PostgreSQL's LISTEN: wakes a relay when another process has stored rows.
+"""Receives notifications, and so wakes a relay when another process has stored rows.
 
 A connection that only listens cannot tell a quiet outbox from a dead network or a pooler that drops
 notifications. After a silence, the listener therefore has a notification sent over another
 connection, and reconnects if that one does not arrive.
 """
 
-import asyncio
 import contextlib
 import logging
-import selectors
 import time
 from collections.abc import Callable
-from typing import Any
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.util import concurrency
 
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
-from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
+from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import Receive
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.event_loops import sleep
@@ -28,7 +23,6 @@ from pragmatic_ddd_sqlalchemy.store.notifications import (
     MIN_INTERVAL_SECONDS,
     Failures,
     Notifier,
-    channel_of,
     store_call,
 )
 
@@ -37,26 +31,6 @@ _logger = logging.getLogger(__name__)
 _PROBE_AFTER_SECONDS = 30.0
 _PROBE_TIMEOUT_SECONDS = 10.0
 _STOP_CHECK_SECONDS = 0.1
-
-# Waits up to the given seconds, discards all notifications received, and returns whether any were.
-Receive = Callable[[float], bool]
-
-
-def check_can_listen(engine: sa.Engine) -> None:
-    """Raise ``ConfigurationError`` unless a background thread can wait for notifications."""
-    dialect = engine.dialect
-    if dialect.name != "postgresql" or dialect.driver not in _SUBSCRIBE:
-        problem = (
-            "outbox.notify (notify=True) needs PostgreSQL with psycopg, psycopg2 or asyncpg, got "
-            f"{dialect.name}+{dialect.driver}: turn it off, and lower outbox.poll-interval instead"
-        )
-        raise ConfigurationError([problem])
-    if has_single_connection(engine):  # the notifier would commit another thread's transaction
-        problem = (
-            "outbox.notify (notify=True) needs more than one connection, got an engine with "
-            f"{type(engine.pool).__name__}: turn it off, or use a different pool class"
-        )
-        raise ConfigurationError([problem])
 
 
 @attrs.define(eq=False)
@@ -108,11 +82,7 @@ class Listener:
             with watch:
                 connection = stack.enter_context(engine.connect())
                 stack.callback(connection.invalidate)  # closes it without waiting for the server
-                channel = channel_of(self.table, connection)
-                connection.exec_driver_sql(f"LISTEN {channel}")
-                connection.commit()
-                subscribe = _SUBSCRIBE[engine.dialect.driver]
-                receive = subscribe(connection.connection.driver_connection, channel)
+                receive = self.notifier.notifications.listen(connection, self.table)
             self.wake()
             self._forward(receive)
 
@@ -136,50 +106,3 @@ class Listener:
                 sleep(MIN_INTERVAL_SECONDS)
                 return True
         return False
-
-
-def _psycopg(connection: Any, _channel: str) -> Receive:  # noqa: ANN401  # an optional driver
-    # stop_after is a minimum: the iterator also yields the rest of what it has read.
-    def receive(seconds: float) -> bool:
-        notifications = connection.notifies(timeout=seconds, stop_after=1)
-        if hasattr(notifications, "__aiter__"):
-            return concurrency.await_only(is_any(notifications))
-        return bool(list(notifications))
-
-    async def is_any(notifications: Any) -> bool:  # noqa: ANN401
-        return bool([one async for one in notifications])
-
-    return receive
-
-
-def _psycopg2(connection: Any, _channel: str) -> Receive:  # noqa: ANN401  # an optional driver
-    def receive(seconds: float) -> bool:
-        with selectors.DefaultSelector() as selector:
-            selector.register(connection, selectors.EVENT_READ)
-            if selector.select(seconds):
-                connection.poll()
-        has_received = bool(connection.notifies)
-        connection.notifies.clear()
-        return has_received
-
-    return receive
-
-
-def _asyncpg(connection: Any, channel: str) -> Receive:  # noqa: ANN401  # an optional driver
-    received = asyncio.Event()
-    concurrency.await_only(connection.add_listener(channel, lambda *_: received.set()))
-
-    async def receive(seconds: float) -> bool:
-        if connection.is_closed():
-            raise ConnectionError("the connection was closed")
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await received.wait()
-        has_received = received.is_set()
-        received.clear()
-        return has_received
-
-    return lambda seconds: concurrency.await_only(receive(seconds))
-
-
-_SUBSCRIBE = {"psycopg": _psycopg, "psycopg2": _psycopg2, "asyncpg": _asyncpg}

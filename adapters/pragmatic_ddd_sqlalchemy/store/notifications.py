@@ -26,8 +26,11 @@ from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.threads import WakeUp, start_thread
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
-from pragmatic_ddd_sqlalchemy.sql import Sql, schema_of
+from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import INotifications
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
@@ -43,21 +46,28 @@ _BACKOFF = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(seconds
 _OWED = "pragmatic_ddd.owed_notifications"
 _watched: "WeakSet[sa.Dialect]" = WeakSet()
 
-# The table's OID fits into a channel name, and is the same however a process spells the table.
-_CHANNEL = """'outbox_' || CAST(CAST(
-    concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text)))
-    AS regclass) AS oid)"""
-_SELECT_CHANNEL = Sql(f"SELECT {_CHANNEL}")
-_NOTIFY = Sql(f"SELECT pg_notify({_CHANNEL}, '')")
 
+def notifications_of(engine: sa.Engine) -> INotifications:
+    """Return the notifications of an engine's database.
 
-def channel_of(table: sa.Table, connection: sa.Connection) -> str:
-    """Return the name of a table's notification channel."""
-    return str(_SELECT_CHANNEL.execute(connection, _name_of(table, connection)).scalar_one())
-
-
-def _name_of(table: sa.Table, connection: sa.Connection) -> dict[str, str | None]:
-    return {"schema": schema_of(table, connection), "name": table.name}
+    Raises:
+        ConfigurationError: A background thread cannot wait for them with this engine.
+    """
+    dialect = engine.dialect
+    notifications = backend_of(dialect).notifications
+    if notifications is None or dialect.driver not in notifications.drivers:
+        problem = (
+            "outbox.notify (notify=True) needs PostgreSQL with psycopg, psycopg2 or asyncpg, got "
+            f"{dialect.name}+{dialect.driver}: turn it off, and lower outbox.poll-interval instead"
+        )
+        raise ConfigurationError([problem])
+    if has_single_connection(engine):  # the notifier would commit another thread's transaction
+        problem = (
+            "outbox.notify (notify=True) needs more than one connection, got an engine with "
+            f"{type(engine.pool).__name__}: turn it off, or use a different pool class"
+        )
+        raise ConfigurationError([problem])
+    return notifications
 
 
 @contextlib.contextmanager
@@ -113,9 +123,14 @@ class Notifier:
 
     Attributes:
         transactions: The store's transactions.
+        notifications: Those of the store's database.
+
+    Raises:
+        ConfigurationError: The engine does not support notifications.
     """
 
     transactions: StoreTransactions
+    notifications: INotifications = attrs.field(init=False)
     _is_requested: bool = attrs.field(init=False)
     _is_closing: bool = attrs.field(init=False)
     _has_exit_hook: bool = attrs.field(init=False)
@@ -123,9 +138,10 @@ class Notifier:
     _running: threading.Lock = attrs.field(init=False)  # held for the life of the thread
 
     def __attrs_post_init__(self) -> None:
+        engine = self.transactions.engine
+        self.notifications = notifications_of(engine)
         self._reset()
         reset_in_child(self._reset)
-        engine = self.transactions.engine
         # event.contains() goes by id(), which a new engine can share with a collected one.
         if engine.dialect not in _watched:
             _watched.add(engine.dialect)
@@ -205,7 +221,7 @@ class Notifier:
         return self._is_requested
 
     def _notify(self, connection: sa.Connection) -> None:
-        _NOTIFY.execute(connection, _name_of(self.transactions.table, connection))
+        self.notifications.notify(connection, self.transactions.table)
 
 
 def _on_checkin(_: object, entry: ConnectionPoolEntry) -> None:

@@ -58,7 +58,7 @@ from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, Cdc
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer
 from pragmatic_ddd_sqlalchemy.store.head_start import HEAD_START_SECONDS, RetryHeadStart
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
-from pragmatic_ddd_sqlalchemy.store.listener import Listener, check_can_listen
+from pragmatic_ddd_sqlalchemy.store.listener import Listener
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
 from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
 from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DDL, MAX_RECEIPT_LENGTH, outbox_message
@@ -180,7 +180,6 @@ class SqlAlchemyOutboxStore:
             self.largest_record_bytes,
         )
         if self.notify:
-            check_can_listen(self.engine)
             self._notifier = Notifier(self._store_transactions)
         fork_gate().hold_while_connecting(self.engine)
         reset_in_child(self._reset_pool_after_fork)

@@ -9,6 +9,7 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql.deliveries import PostgreSqlDe
 from pragmatic_ddd_sqlalchemy.backends.postgresql.doctor import PostgreSqlChecks
 from pragmatic_ddd_sqlalchemy.backends.postgresql.errors import causes_of
 from pragmatic_ddd_sqlalchemy.backends.postgresql.inboxes import INBOXES
+from pragmatic_ddd_sqlalchemy.backends.postgresql.notifications import PostgreSqlNotifications
 from pragmatic_ddd_sqlalchemy.backends.postgresql.operations import PostgreSqlOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.outbox import PostgreSqlDialect
 from pragmatic_ddd_sqlalchemy.backends.postgresql.read_models import PostgreSqlReadModelSql
@@ -38,4 +39,5 @@ POSTGRESQL = Backend(
     catalog=PostgreSqlCatalog(),
     deliveries=PostgreSqlDeliverySql(),
     shortcuts=SHORTCUTS,
+    notifications=PostgreSqlNotifications(),
 )

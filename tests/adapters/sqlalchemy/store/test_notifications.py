@@ -20,6 +20,8 @@ from pragmatic_ddd.ports import Receipt, Reservation
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
+from pragmatic_ddd_sqlalchemy.backends.postgresql import notifications as postgresql
+from pragmatic_ddd_sqlalchemy.backends.postgresql.notifications import channel_of
 from pragmatic_ddd_sqlalchemy.store import listener, notifications
 from tests import databases, servers
 from tests.adapters.app.shop import Order, an_app, database
@@ -97,7 +99,7 @@ def gate():
 def spy(store):
     """Yield a function that closes a store and counts the notifications since its last call."""
     with store.engine.connect() as connection:
-        channel = notifications.channel_of(store.table, connection)
+        channel = channel_of(store.table, connection)
     url = store.engine.url.set(drivername="postgresql").render_as_string(hide_password=False)
     with psycopg.connect(url, autocommit=True) as connection:
         payloads = []
@@ -198,7 +200,7 @@ def test_rows_reserved_for_an_eager_publisher_cause_no_notification(writer):
 def test_a_failed_notification_is_retried_and_does_not_fail_the_commit(writer, monkeypatch, caplog):
     with spy(writer) as count:
         with monkeypatch.context() as patch:
-            patch.setattr(notifications, "_NOTIFY", notifications.Sql("SELECT pg_notify('', '')"))
+            patch.setattr(postgresql, "_NOTIFY", postgresql.Sql("SELECT pg_notify('', '')"))
             writer.store([a_message()])
             eventually(lambda: "notifying relays failed" in caplog.text)
             caplog.set_level(logging.INFO, notifications.__name__)
@@ -242,15 +244,13 @@ def test_a_table_has_one_short_channel_however_it_is_named(outbox):
         connection.execute(sa.schema.CreateSchema(schema))
         for table in (named, plain):
             table.create(connection)
-        in_schema, in_public = (notifications.channel_of(one, connection) for one in (named, plain))
+        in_schema, in_public = (channel_of(one, connection) for one in (named, plain))
         public = outbox_table(sa.MetaData(), outbox.table.name, schema="public")
         documented = f"SELECT 'outbox_' || '{outbox.table.name}'::regclass::oid"
-        assert notifications.channel_of(public, connection) == connection.scalar(
-            sa.text(documented)
-        )
+        assert channel_of(public, connection) == connection.scalar(sa.text(documented))
         connection.execution_options(schema_translate_map={None: schema})
 
-        assert notifications.channel_of(plain, connection) == in_schema != in_public
+        assert channel_of(plain, connection) == in_schema != in_public
 
 
 @pytest.mark.parametrize(
