@@ -25,6 +25,7 @@ from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_app.wiring.cdc import confirmation_for, database_problem
+from pragmatic_ddd_app.wiring.notifications import notifying
 from pragmatic_ddd_app.wiring.notifier import Senders
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_app.wiring.retention import InboxPurge
@@ -112,7 +113,7 @@ class Runtime:
                     self._transactions.write(setup.register_recurring)
             if self.durable is not None:
                 self.durable.register()
-            if roles and not self._checks_only:
+            if not self._checks_only:
                 self._start_parts(stack)
             self._started = stack.pop_all()
         if not self._checks_only:
@@ -230,6 +231,10 @@ class Runtime:
         return ComponentHealth.ready("started; not monitored")
 
     def _start_parts(self, stack: contextlib.ExitStack) -> None:
+        scheduler = None if self.durable is None else self.durable.scheduler
+        stack.enter_context(notifying(self._wiring.store, self._roles, self._excluded, scheduler))
+        if not self._roles:
+            return
         relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
         if "write" not in self._roles:  # a relay would compete with the eager publisher
             self._poll_sooner_after_events(relay)
@@ -242,7 +247,7 @@ class Runtime:
             stack.enter_context(self.confirmation)
         if "write" in self._roles:
             eager: EagerOutboxPublisher = self.container.resolve(EagerOutboxPublisher)
-            if self.senders.relay is None and self._wiring.store.notify:
+            if self.senders.relay is None:
                 eager.wake_relay = self._wiring.store.notify_relays
             drain_relay = relay._wait_until_drained if "relay" in self._roles else None  # noqa: SLF001
             eager._separate_bulks(drain_relay)  # noqa: SLF001

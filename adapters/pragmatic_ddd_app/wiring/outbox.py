@@ -34,6 +34,7 @@ from pragmatic_ddd_app.wiring.arguments import (
 )
 from pragmatic_ddd_app.wiring.encoding import ApplicationEncoding
 from pragmatic_ddd_app.wiring.messaging import Messaging
+from pragmatic_ddd_app.wiring.notifications import allow_notifications
 from pragmatic_ddd_app.wiring.notifier import CommitNotifier
 from pragmatic_ddd_app.wiring.retention import archive_for
 from pragmatic_ddd_app.wiring.sessions import Sessions
@@ -175,6 +176,7 @@ class Wiring:
         )
         if store.mode is not mode:  # on SQLite it can be tested, but not started
             store.mode = OutboxMode.SWITCHING
+        allow_notifications(store, self.messaging.settings)
         return store
 
     def _new_encoding(self, headers: HeaderSource, limit: int) -> ApplicationEncoding:

@@ -254,6 +254,12 @@ def interruptible(engine: sa.Engine) -> Iterator[Checkout | None]:
         yield checkout
 
 
+def is_behind_pooler(connection: sa.Connection) -> bool:
+    """Return whether a pooler, in any mode, is between this connection and the server."""
+    session_id = connection.exec_driver_sql(f"SELECT {_server(connection).own_id}").scalar_one()
+    return int(session_id) != _handshake_id(connection.connection.driver_connection)
+
+
 def _replace_connections(engine: sa.Engine) -> None:
     """Do what SQLAlchemy does after a disconnect. ``dispose`` would wait for the silent server."""
     engine.pool._invalidate(None)  # type: ignore[arg-type]  # noqa: SLF001  # no public name

@@ -1,4 +1,4 @@
-"""Receives notifications, and so wakes a relay when another process has stored rows.
+"""Receives notifications, and so wakes the relay and the durable subscribers of this process.
 
 A connection that only listens cannot tell a quiet outbox from a dead network or a pooler that drops
 notifications. After a silence, the listener therefore has a notification sent over another
@@ -14,9 +14,9 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
-from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import Receive
+from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import IReceiver
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
-from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
+from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible, is_behind_pooler
 from pragmatic_ddd_sqlalchemy.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.store.notifications import (
     CLOSE_SECONDS,
@@ -30,7 +30,6 @@ _logger = logging.getLogger(__name__)
 
 _PROBE_AFTER_SECONDS = 30.0
 _PROBE_TIMEOUT_SECONDS = 10.0
-_STOP_CHECK_SECONDS = 0.1
 
 
 @attrs.define(eq=False)
@@ -40,31 +39,40 @@ class Listener:
     Attributes:
         engine: The store's engine.
         table: The outbox table.
-        notifier: Sends the probes.
-        wake: Called after notifications, and after each connect because some may have been missed.
+        notifier: Sends the probes, and interprets the payloads.
+        wake: Called after notifications for the relays, and after each connect because some may
+            have been missed.
+        is_optional: Whether the user has not asked for it. It then logs no warning, and does not
+            listen behind a pooler.
     """
 
     engine: sa.Engine
     table: sa.Table
     notifier: Notifier
     wake: Callable[[], None]
+    is_optional: bool = attrs.field(default=False, kw_only=True)
+    _receiver: IReceiver | None = attrs.field(default=None, init=False)
     _is_stopping: bool = attrs.field(default=False, init=False)
     _wake_up: WakeUp = attrs.field(factory=WakeUp, init=False)
-    _failures: Failures = attrs.field(
-        factory=lambda: Failures("listening for outbox notifications"), init=False
-    )
+    _failures: Failures = attrs.field(init=False)
     _thread: JoinableThread = attrs.field(init=False)
 
     def __enter__(self) -> None:
+        self._failures = Failures("listening for outbox notifications", self.is_optional)
         self._thread = JoinableThread("outbox-listener", self._run)
         try:
             self._thread.start()
         except RuntimeError as error:
-            _logger.warning("cannot listen for notifications, so the relay only polls: %s", error)
+            level = logging.DEBUG if self.is_optional else logging.WARNING
+            _logger.log(
+                level, "cannot listen for notifications, so this process only polls: %s", error
+            )
 
     def __exit__(self, *_: object) -> None:
         self._is_stopping = True
         self._wake_up.notify()
+        if (receiver := self._receiver) is not None:
+            receiver.interrupt()
         self._thread.join(CLOSE_SECONDS)  # a thread that is still connecting ends by itself
         self.notifier.close()
 
@@ -82,27 +90,35 @@ class Listener:
             with watch:
                 connection = stack.enter_context(engine.connect())
                 stack.callback(connection.invalidate)  # closes it without waiting for the server
-                receive = self.notifier.notifications.listen(connection, self.table)
+                # In transaction mode, a LISTEN would stay on a session that other clients share.
+                if self.is_optional and is_behind_pooler(connection):
+                    connection.rollback()  # otherwise, the pooler discards its server connection
+                    _logger.debug("the connection is to a pooler, so this process only polls")
+                    self._is_stopping = True
+                    return
+                receiver = self.notifier.notifications.listen(connection, self.table)
+            stack.callback(receiver.close)
+            self._receiver = receiver
             self.wake()
-            self._forward(receive)
+            self._forward(receiver)
 
-    def _forward(self, receive: Receive) -> None:
+    def _forward(self, receiver: IReceiver) -> None:
         while not self._is_stopping:
             self.notifier.request()
-            if not self._receive_within(receive, _PROBE_TIMEOUT_SECONDS):
+            if not self._receive_within(receiver, _PROBE_TIMEOUT_SECONDS):
                 raise TimeoutError(
                     f"a test notification did not arrive within {_PROBE_TIMEOUT_SECONDS:g} s. If "
                     "the relay connects through a pooler in transaction mode, connect it directly"
                 )
             self._failures.reset()
-            while self._receive_within(receive, _PROBE_AFTER_SECONDS):
+            while self._receive_within(receiver, _PROBE_AFTER_SECONDS):
                 pass
 
-    def _receive_within(self, receive: Receive, seconds: float) -> bool:
+    def _receive_within(self, receiver: IReceiver, seconds: float) -> bool:
         end = time.monotonic() + seconds
-        while not self._is_stopping and time.monotonic() < end:
-            if receive(_STOP_CHECK_SECONDS):
-                self.wake()
+        while not self._is_stopping and (left := end - time.monotonic()) > 0:
+            if payloads := receiver.receive(left):
+                self.notifier.dispatch(payloads, self.wake)
                 sleep(MIN_INTERVAL_SECONDS)
                 return True
         return False

@@ -1,4 +1,4 @@
-"""PostgreSQL's NOTIFY, as a hint to relays in other processes that rows are due.
+"""Notifications, as hints to other processes that outbox rows or deliveries are due.
 
 ::
 
@@ -8,14 +8,19 @@ The NOTIFY is not part of the writer's transaction. There it would serialize the
 writers on one server-wide lock, which is held while the WAL is flushed. It would also fail the
 commit when the notification queue is full, and rule out PREPARE TRANSACTION. In return, a hint can
 be lost, which only leaves its rows to the next poll.
+
+The payload ``deliveries <sender> <subscriber>`` is for that durable subscriber, in all processes
+but the sender. Any other payload is for the relays. A relay of 0.5.0 polls after every payload.
 """
 
 import contextlib
 import datetime as dt
+import functools
 import logging
+import secrets
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from weakref import WeakSet
 
 import attrs
@@ -43,6 +48,10 @@ CLOSE_SECONDS = 1.0
 _TIMEOUT = dt.timedelta(seconds=10)
 _IDLE_SECONDS = 5.0
 _BACKOFF = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(seconds=30))
+# The cause may be permanent, and nothing asks the user to fix it.
+_OPTIONAL_BACKOFF = Backoff(base=dt.timedelta(seconds=1), cap=dt.timedelta(minutes=5))
+_FOR_RELAYS = ""
+_FOR_SUBSCRIBER = "deliveries "
 _OWED = "pragmatic_ddd.owed_notifications"
 _watched: "WeakSet[sa.Dialect]" = WeakSet()
 
@@ -94,26 +103,30 @@ class Failures:
 
     Attributes:
         action: What is being tried, for the log.
+        is_optional: Whether the user has not asked for it. A failure then causes no warning.
     """
 
     action: str
+    is_optional: bool
     _in_a_row: int = attrs.field(default=0, init=False)
 
     def record(self, error: Exception) -> float:
         """Log a failure and return the seconds until the next attempt."""
         self._in_a_row += 1
         _logger.log(
-            logging.WARNING if self._in_a_row == 1 else logging.DEBUG,
+            logging.WARNING if self._in_a_row == 1 and not self.is_optional else logging.DEBUG,
             "%s failed and will be retried; until then, events wait for the next poll: %s",
             self.action,
             str(getattr(error, "orig", error)) or type(error).__name__,
         )
-        return _BACKOFF.delay(self._in_a_row).total_seconds()
+        backoff = _OPTIONAL_BACKOFF if self.is_optional else _BACKOFF
+        return backoff.delay(self._in_a_row).total_seconds()
 
     def reset(self) -> None:
         """Note a success."""
         if self._in_a_row:
-            _logger.info("%s has recovered after %d failures", self.action, self._in_a_row)
+            level = logging.DEBUG if self.is_optional else logging.INFO
+            _logger.log(level, "%s has recovered after %d failures", self.action, self._in_a_row)
         self._in_a_row = 0
 
 
@@ -123,15 +136,23 @@ class Notifier:
 
     Attributes:
         transactions: The store's transactions.
+        is_optional: Whether the user has not asked for notifications. They are then sent only
+            during ``enabled``, and failures cause no warning.
         notifications: Those of the store's database.
+        is_enabled: Whether requests have an effect.
+        wake_subscribers: A listener calls it with the subscribers that another process has named.
 
     Raises:
         ConfigurationError: The engine does not support notifications.
     """
 
     transactions: StoreTransactions
+    is_optional: bool = attrs.field(default=False, kw_only=True)
     notifications: INotifications = attrs.field(init=False)
-    _is_requested: bool = attrs.field(init=False)
+    is_enabled: bool = attrs.field(init=False)
+    wake_subscribers: Callable[[Collection[str]], None] | None = attrs.field(init=False)
+    _sender: str = attrs.field(init=False)
+    _payloads: set[str] = attrs.field(init=False)  # requested, and not yet being sent
     _is_closing: bool = attrs.field(init=False)
     _has_exit_hook: bool = attrs.field(init=False)
     _wake_up: WakeUp = attrs.field(init=False)
@@ -147,21 +168,44 @@ class Notifier:
             _watched.add(engine.dialect)
             sa.event.listen(engine, "checkin", _on_checkin)
 
+    @contextlib.contextmanager
+    def enabled(self) -> Iterator[None]:
+        """Send optional notifications during a block. Afterwards, none opens a connection."""
+        self.is_enabled = True
+        try:
+            yield
+        finally:
+            self.close()
+            self.is_enabled = not self.is_optional
+
     def request(self) -> None:
-        """Have a notification sent, without waiting for it. Never raises."""
-        was_requested, self._is_requested = self._is_requested, True
-        if not was_requested:  # otherwise, spare the sleeping thread a context switch
-            self._wake_up.notify()
-        if self._running.acquire(blocking=False):
-            self._is_closing = False
-            self._start()
+        """Have the relays notified, without waiting for it. Never raises."""
+        self._request([_FOR_RELAYS])
+
+    def request_for(self, subscribers: Collection[str]) -> None:
+        """Likewise, have these durable subscribers notified in the other processes."""
+        self._request([f"{_FOR_SUBSCRIBER}{self._sender} {name}" for name in subscribers])
+
+    def dispatch(self, payloads: Sequence[str], wake_relay: Callable[[], None]) -> None:
+        """Wake the relay and the subscribers of this process that received payloads are for."""
+        subscribers = set()
+        for payload in payloads:
+            if payload.startswith(_FOR_SUBSCRIBER):
+                sender, _, name = payload.removeprefix(_FOR_SUBSCRIBER).partition(" ")
+                if sender != self._sender:
+                    subscribers.add(name)
+            else:
+                wake_relay()
+        if subscribers and (wake := self.wake_subscribers) is not None:
+            wake(subscribers)
 
     def request_at_checkin(self, connection: sa.Connection) -> None:
         """Request a notification when a connection of the store's engine returns to its pool.
 
         Its transaction has ended by then. SQLAlchemy's ``commit`` event fires before the COMMIT.
         """
-        connection.info.setdefault(_OWED, set()).add(self)
+        if self.is_enabled:
+            connection.info.setdefault(_OWED, set()).add(self)
 
     def close(self) -> None:
         """Wait briefly for a requested notification and end the thread. It remains usable."""
@@ -171,8 +215,24 @@ class Notifier:
             self._running.release()
 
     def _reset(self) -> None:
-        self._is_requested = self._is_closing = self._has_exit_hook = False
-        self._wake_up, self._running = WakeUp(), threading.Lock()
+        self.is_enabled = not self.is_optional  # a forked child has not started the application
+        self.wake_subscribers = None
+        self._sender = secrets.token_hex(8)
+        self._payloads = set()
+        self._is_closing = False
+        self._has_exit_hook = False
+        self._wake_up = WakeUp()
+        self._running = threading.Lock()
+
+    def _request(self, payloads: Collection[str]) -> None:
+        if not self.is_enabled:
+            return
+        if not self._payloads.issuperset(payloads):  # otherwise, spare the thread a context switch
+            self._payloads.update(payloads)
+            self._wake_up.notify()
+        if self._running.acquire(blocking=False):
+            self._is_closing = False
+            self._start()
 
     def _start(self) -> None:
         try:
@@ -182,25 +242,28 @@ class Notifier:
             start_thread("outbox-notifier", self._run)
         except Exception as error:  # noqa: BLE001  # the caller has already committed
             self._running.release()
-            _logger.warning("cannot notify relays, so events wait for the next poll: %s", error)
+            level = logging.DEBUG if self.is_optional else logging.WARNING
+            _logger.log(level, "cannot notify relays, so events wait for the next poll: %s", error)
 
     def _run(self) -> None:
         try:
             self._send_until_idle()
         finally:
             self._running.release()
-        if self._is_requested and not self._is_closing:  # it arrived just before the release
-            self.request()
+        if self._payloads and not self._is_closing:  # it arrived just before the release
+            self._request([])
 
     def _send_until_idle(self) -> None:
-        failures, interval = Failures("notifying relays"), MIN_INTERVAL_SECONDS
+        failures = Failures("notifying relays", self.is_optional)
+        interval = MIN_INTERVAL_SECONDS
         while self._await_request():
-            self._is_requested = False
+            payloads = [self._payloads.pop() for _ in range(len(self._payloads))]
+            notify = functools.partial(self._notify, payloads)
             try:
                 with store_call() as watch, watch:
-                    self.transactions.single(self._notify, otherwise=self.transactions.write)
+                    self.transactions.single(notify, otherwise=self.transactions.write)
             except Exception as error:  # noqa: BLE001  # the thread's outermost frame
-                self._is_requested = True
+                self._payloads.update(payloads)
                 self._sleep(failures.record(error))
                 if self._is_closing:
                     return
@@ -208,7 +271,7 @@ class Notifier:
                 failures.reset()
                 self._sleep(interval)
                 longer = min(2 * interval, _MAX_INTERVAL_SECONDS)
-                interval = longer if self._is_requested else MIN_INTERVAL_SECONDS
+                interval = longer if self._payloads else MIN_INTERVAL_SECONDS
 
     def _sleep(self, seconds: float) -> None:
         end = time.monotonic() + seconds
@@ -216,12 +279,17 @@ class Notifier:
             self._wake_up.sleep(left)
 
     def _await_request(self) -> bool:
-        while not (self._is_requested or self._is_closing) and self._wake_up.sleep(_IDLE_SECONDS):
+        while not (self._payloads or self._is_closing) and self._wake_up.sleep(_IDLE_SECONDS):
             pass
-        return self._is_requested
+        return self.is_enabled and bool(self._payloads)
 
-    def _notify(self, connection: sa.Connection) -> None:
-        self.notifications.notify(connection, self.transactions.table)
+    def _notify(self, payloads: Sequence[str], connection: sa.Connection) -> None:
+        try:
+            self.notifications.notify(connection, self.transactions.table, payloads)
+        finally:
+            # The shutdown has stopped waiting for this call, and has closed the connection's pool.
+            if not self.is_enabled:
+                connection.invalidate()
 
 
 def _on_checkin(_: object, entry: ConnectionPoolEntry) -> None:

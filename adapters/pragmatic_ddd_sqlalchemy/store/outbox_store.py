@@ -222,7 +222,7 @@ class SqlAlchemyOutboxStore:
         application_loop_of(self.engine).set_to_running_loop()
 
     def notify_relays(self) -> None:
-        """Wake all relays of this table if ``notify`` is set. Never waits and never raises.
+        """Wake all relays of this table if notifications are on. Never waits and never raises.
 
         Storing, replaying and skipping messages do this themselves.
         """
@@ -231,9 +231,10 @@ class SqlAlchemyOutboxStore:
 
     def listening(self, wake: Callable[[], None]) -> AbstractContextManager[None]:
         """Return a context in which notifications call ``wake``. A running relay enters it."""
-        if self._notifier is None or self.mode is not OutboxMode.RELAY:
+        notifier = self._notifier
+        if notifier is None or not notifier.is_enabled or self.mode is not OutboxMode.RELAY:
             return nullcontext()
-        return Listener(self.engine, self.table, self._notifier, wake)
+        return Listener(self.engine, self.table, notifier, wake, is_optional=notifier.is_optional)
 
     def storing_with_commit(
         self,

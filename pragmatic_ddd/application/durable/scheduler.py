@@ -59,6 +59,8 @@ class DeliveryScheduler:
         paused: Whether each subscriber was paused at its last claim.
         activity: Changes whenever deliveries are stored or released in this process.
         on_backlog_end: Called when ``has_backlog`` has become false. It must not block.
+        wake_other_workers: Called with the subscribers whose new deliveries cannot all start
+            here. It must not block.
         loop_watch: Watches the event loop, if a subscriber uses it.
         late_calls: Keeps the leases of the calls that outlast the shutdown.
     """
@@ -73,6 +75,7 @@ class DeliveryScheduler:
         self.paused = {subscriber.name: False for subscriber in subscribers}
         self.activity = object()
         self.on_backlog_end: Callable[[], None] = lambda: None
+        self.wake_other_workers: Callable[[Collection[str]], None] | None = None
         self._processor = processor
         self._store = processor.store
         self._config = config
@@ -117,6 +120,11 @@ class DeliveryScheduler:
     def is_alive(self) -> bool:
         """Whether the thread is running."""
         return self._thread.is_alive()
+
+    @property
+    def has_subscribers(self) -> bool:
+        """Whether this process runs any subscriber."""
+        return bool(self._buffers)
 
     @property
     def waiting_since(self) -> float | None:
@@ -202,7 +210,9 @@ class DeliveryScheduler:
             names = {name for names in stored.subscribers.values() for name in names}
             deferrable.update(stored.queues)
             self._hand_over(stored.queues)
-            self.wake(names.difference(stored.supplied))
+            unclaimed = names.difference(stored.supplied)
+            self._offer_to_other_workers(unclaimed, len(events))
+            self.wake(unclaimed)
         return stored.subscribers.keys()
 
     def running(self) -> dict[Item, float]:
@@ -309,6 +319,20 @@ class DeliveryScheduler:
             with contextlib.suppress(RuntimeError):
                 # A task would inherit the caller's context.
                 contextvars.Context().run(self._start_workers, buffer)
+
+    def _offer_to_other_workers(self, subscribers: Collection[str], count: int) -> None:
+        if self.wake_other_workers is None:
+            return
+        if names := [name for name in subscribers if not self._can_start(name, count)]:
+            self.wake_other_workers(names)
+
+    def _can_start(self, subscriber: str, count: int) -> bool:
+        buffer = self._buffers.get(subscriber)
+        if buffer is None or self._stop_at != math.inf or not self._may_start_calls(buffer):
+            return False
+        # An earlier event may be waiting for a claim, which would use the idle workers.
+        is_claim_due = self._claim_due_at(subscriber) <= time.monotonic()
+        return not is_claim_due and buffer.idle_capacity() >= count
 
     def _claim_due_at(self, subscriber: str) -> float:
         return min(self._woken_at.get(subscriber, math.inf), self._claim_at[subscriber])

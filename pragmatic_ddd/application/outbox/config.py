@@ -84,7 +84,8 @@ class OutboxRelayConfig:
         backoff_cap: The maximum delay between two attempts.
         retention: How long SENT and SKIPPED rows are kept.
         notify: Whether writers wake the relays of other processes. ``Application`` passes it to
-            its store; a relay rejects a store that was created without it.
+            its store; a relay rejects a store that was created without it. If the setting is
+            absent, ``Application`` notifies on PostgreSQL while its roles are divided.
         mode: What sends the events. ``Application`` passes it to its store, whose mode counts.
             Unless it is ``relay``, a relay or an eager publisher rejects a store in another mode.
     """

@@ -1,13 +1,26 @@
 """How a database passes notifications between processes."""
 
 from abc import abstractmethod
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Sequence
 from typing import Protocol
 
 import sqlalchemy as sa
 
-# Waits up to the given seconds, discards all notifications received, and returns whether any were.
-Receive = Callable[[float], bool]
+
+class IReceiver(Protocol):
+    """Waits for the notifications of one connection, without using the CPU."""
+
+    @abstractmethod
+    def receive(self, seconds: float) -> Sequence[str]:
+        """Wait up to this long, and return the payloads received. It may return none earlier."""
+
+    @abstractmethod
+    def interrupt(self) -> None:
+        """End the current or the next wait, from any thread. It does nothing after ``close``."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Release everything except the connection."""
 
 
 class INotifications(Protocol):
@@ -20,9 +33,9 @@ class INotifications(Protocol):
     drivers: Collection[str]
 
     @abstractmethod
-    def notify(self, connection: sa.Connection, table: sa.Table) -> None:
-        """Execute one statement that notifies all listeners when it commits."""
+    def notify(self, connection: sa.Connection, table: sa.Table, payloads: Sequence[str]) -> None:
+        """Execute one statement that sends each payload to all listeners when it commits."""
 
     @abstractmethod
-    def listen(self, connection: sa.Connection, table: sa.Table) -> Receive:
+    def listen(self, connection: sa.Connection, table: sa.Table) -> IReceiver:
         """Start listening, and commit. The connection must not return to a pool afterwards."""

@@ -3,21 +3,25 @@
 import asyncio
 import contextlib
 import selectors
-from collections.abc import Collection
-from typing import Any
+import socket
+import threading
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, TypeAlias
 
 import sqlalchemy as sa
 from sqlalchemy.util import concurrency
 
-from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import INotifications, Receive
+from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import INotifications, IReceiver
 from pragmatic_ddd_sqlalchemy.sql import Sql, schema_of
+
+_DriverConnection: TypeAlias = Any  # the drivers are optional
 
 # The table's OID fits into a channel name, and is the same however a process spells the table.
 _CHANNEL = """'outbox_' || CAST(CAST(
     concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text)))
     AS regclass) AS oid)"""
 _SELECT_CHANNEL = Sql(f"SELECT {_CHANNEL}")
-_NOTIFY = Sql(f"SELECT pg_notify({_CHANNEL}, '')")
+_NOTIFY = Sql(f"SELECT pg_notify({_CHANNEL}, unnest(CAST(:payloads AS text[])))")
 
 
 class PostgreSqlNotifications(INotifications):
@@ -25,15 +29,21 @@ class PostgreSqlNotifications(INotifications):
 
     drivers: Collection[str] = ("psycopg", "psycopg2", "asyncpg")
 
-    def notify(self, connection: sa.Connection, table: sa.Table) -> None:
-        _NOTIFY.execute(connection, _name_of(table, connection))
+    def notify(self, connection: sa.Connection, table: sa.Table, payloads: Sequence[str]) -> None:
+        _NOTIFY.execute(connection, {**_name_of(table, connection), "payloads": list(payloads)})
 
-    def listen(self, connection: sa.Connection, table: sa.Table) -> Receive:
+    def listen(self, connection: sa.Connection, table: sa.Table) -> IReceiver:
         channel = channel_of(table, connection)
         connection.exec_driver_sql(f"LISTEN {channel}")
         connection.commit()
-        subscribe = _SUBSCRIBE[connection.dialect.driver]
-        return subscribe(connection.connection.driver_connection, channel)
+        driver_connection = connection.connection.driver_connection
+        if connection.dialect.driver == "asyncpg":
+            return _AsyncpgReceiver(driver_connection, channel)
+        if connection.dialect.driver == "psycopg2":
+            return _BlockingReceiver(driver_connection, _read_psycopg2)
+        if connection.dialect.is_async:
+            return _AsyncPsycopgReceiver(driver_connection)
+        return _BlockingReceiver(driver_connection, _read_psycopg)
 
 
 def channel_of(table: sa.Table, connection: sa.Connection) -> str:
@@ -45,48 +55,101 @@ def _name_of(table: sa.Table, connection: sa.Connection) -> dict[str, str | None
     return {"schema": schema_of(table, connection), "name": table.name}
 
 
-def _psycopg(connection: Any, _channel: str) -> Receive:  # noqa: ANN401  # an optional driver
-    # stop_after is a minimum: the iterator also yields the rest of what it has read.
-    def receive(seconds: float) -> bool:
-        notifications = connection.notifies(timeout=seconds, stop_after=1)
-        if hasattr(notifications, "__aiter__"):
-            return concurrency.await_only(is_any(notifications))
-        return bool(list(notifications))
-
-    async def is_any(notifications: Any) -> bool:  # noqa: ANN401
-        return bool([one async for one in notifications])
-
-    return receive
+def _read_psycopg(connection: _DriverConnection) -> list[str]:
+    """Read without blocking. While ``Connection.notifies`` waits, it wakes ten times a second."""
+    connection.pgconn.consume_input()
+    notifications = iter(connection.pgconn.notifies, None)
+    encoding = connection.info.encoding
+    return [notification.extra.decode(encoding, "replace") for notification in notifications]
 
 
-def _psycopg2(connection: Any, _channel: str) -> Receive:  # noqa: ANN401  # an optional driver
-    def receive(seconds: float) -> bool:
+def _read_psycopg2(connection: _DriverConnection) -> list[str]:
+    connection.poll()
+    payloads = [notification.payload for notification in connection.notifies]
+    connection.notifies.clear()
+    return payloads
+
+
+class _BlockingReceiver(IReceiver):
+    """Waits for the connection's socket, and for a second one that ``interrupt`` writes to."""
+
+    def __init__(
+        self, connection: _DriverConnection, read: Callable[[_DriverConnection], list[str]]
+    ) -> None:
+        self._connection = connection
+        self._read = read
+        self._interruptions, self._interrupter = socket.socketpair()
+        self._closing = threading.Lock()  # a closed socket's descriptor may be reused at once
+
+    def receive(self, seconds: float) -> Sequence[str]:
         with selectors.DefaultSelector() as selector:
-            selector.register(connection, selectors.EVENT_READ)
-            if selector.select(seconds):
-                connection.poll()
-        has_received = bool(connection.notifies)
-        connection.notifies.clear()
-        return has_received
+            selector.register(self._connection.fileno(), selectors.EVENT_READ)
+            selector.register(self._interruptions, selectors.EVENT_READ)
+            ready = selector.select(seconds)
+        if any(key.fileobj is self._interruptions for key, _ in ready):
+            self._interruptions.recv(1)
+        return self._read(self._connection)
 
-    return receive
+    def interrupt(self) -> None:
+        if self._closing.acquire(blocking=False):
+            with contextlib.suppress(OSError):
+                self._interrupter.send(b"!")
+            self._closing.release()
+
+    def close(self) -> None:
+        with self._closing:
+            self._interrupter.close()
+            self._interruptions.close()
 
 
-def _asyncpg(connection: Any, channel: str) -> Receive:  # noqa: ANN401  # an optional driver
-    received = asyncio.Event()
-    concurrency.await_only(connection.add_listener(channel, lambda *_: received.set()))
+class _LoopReceiver(IReceiver):
+    """Waits on the event loop on which SQLAlchemy runs the caller."""
 
-    async def receive(seconds: float) -> bool:
-        if connection.is_closed():
-            raise ConnectionError("the connection was closed")
+    def __init__(self, connection: _DriverConnection) -> None:
+        self._connection = connection
+        self._loop = asyncio.get_running_loop()
+        self._ready = asyncio.Event()
+
+    def interrupt(self) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._ready.set)
+
+    def close(self) -> None:
+        return
+
+    async def _wait(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await received.wait()
-        has_received = received.is_set()
-        received.clear()
-        return has_received
-
-    return lambda seconds: concurrency.await_only(receive(seconds))
+                await self._ready.wait()
+        self._ready.clear()
 
 
-_SUBSCRIBE = {"psycopg": _psycopg, "psycopg2": _psycopg2, "asyncpg": _asyncpg}
+class _AsyncPsycopgReceiver(_LoopReceiver):
+    def receive(self, seconds: float) -> Sequence[str]:
+        descriptor = self._connection.fileno()
+        self._loop.add_reader(descriptor, self._ready.set)
+        try:
+            concurrency.await_only(self._wait(seconds))
+        finally:
+            self._loop.remove_reader(descriptor)
+        return _read_psycopg(self._connection)
+
+
+class _AsyncpgReceiver(_LoopReceiver):
+    def __init__(self, connection: _DriverConnection, channel: str) -> None:
+        super().__init__(connection)
+        self._payloads: list[str] = []
+        connection.add_termination_listener(lambda _: self._ready.set())
+        concurrency.await_only(connection.add_listener(channel, self._collect))
+
+    def receive(self, seconds: float) -> Sequence[str]:
+        if self._connection.is_closed():
+            raise ConnectionError("the connection was closed")
+        concurrency.await_only(self._wait(seconds))
+        payloads = self._payloads
+        self._payloads = []
+        return payloads
+
+    def _collect(self, _connection: object, _sender: int, _channel: str, payload: str) -> None:
+        self._payloads.append(payload)
+        self._ready.set()

@@ -66,7 +66,6 @@ def outbox():
 def _short_waits(monkeypatch):
     quick = dt.timedelta(milliseconds=10)
     monkeypatch.setattr(notifications, "_BACKOFF", notifications.Backoff(base=quick, cap=quick))
-    monkeypatch.setattr(listener, "_STOP_CHECK_SECONDS", 0.02)
     for module in (notifications, listener):  # close() waits however slow the machine is
         monkeypatch.setattr(module, "CLOSE_SECONDS", 20)
 

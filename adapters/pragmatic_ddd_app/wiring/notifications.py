@@ -1,0 +1,54 @@
+"""Decides when an application's processes wake each other with database notifications."""
+
+import contextlib
+from collections.abc import Collection, Iterator
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import IConfigurationSource, OutboxMode
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.listener import Listener
+from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
+
+
+def allow_notifications(store: SqlAlchemyOutboxStore, settings: IConfigurationSource) -> None:
+    """Give the application's own store a notifier that ``notifying`` can enable, if it may."""
+    # Without a pool, every notification would open a connection.
+    if settings.get("outbox.notify") is None and isinstance(store.engine.pool, sa.QueuePool):
+        with contextlib.suppress(ConfigurationError):  # the database or the driver has none
+            store._notifier = Notifier(store._store_transactions, is_optional=True)  # noqa: SLF001
+
+
+@contextlib.contextmanager
+def notifying(
+    store: SqlAlchemyOutboxStore,
+    roles: frozenset[str],
+    excluded: Collection[str],
+    scheduler: DeliveryScheduler | None,
+) -> Iterator[None]:
+    """Send and receive notifications for one start, if they are on. The relay listens by itself.
+
+    Args:
+        store: The application's store.
+        roles: The roles of this start.
+        excluded: The subscribers that it leaves to other workers.
+        scheduler: Stores its deliveries, if it has durable subscribers.
+    """
+    notifier = store._notifier  # noqa: SLF001
+    is_divided = bool(excluded) or not roles >= {"write", "relay"}
+    if notifier is None or store.mode is not OutboxMode.RELAY or not (store.notify or is_divided):
+        yield
+        return
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(notifier.enabled())
+        if scheduler is not None:
+            scheduler.wake_other_workers = notifier.request_for
+            notifier.wake_subscribers = scheduler.wake
+            if scheduler.has_subscribers and "relay" not in roles:
+                # Optional even with outbox.notify, which lets such a process use a pooler.
+                stack.enter_context(
+                    Listener(store.engine, store.table, notifier, lambda: None, is_optional=True)
+                )
+        yield
