@@ -25,7 +25,6 @@ EXCEPTIONS: Mapping[str, str] = {
     "pragmatic_ddd_sqlalchemy/autogenerate.py": "It mirrors the table definitions for Alembic.",
     "pragmatic_ddd_sqlalchemy/schema.py::_is_sufficient": "It reads a length from a type variant.",
     "pragmatic_ddd_sqlalchemy/connections/engine.py": "Its public functions set up SQLite engines.",
-    "pragmatic_ddd_sqlalchemy/mapping/loaded_types.py::watch_rounding": "It warns about MySQL.",
     "pragmatic_ddd_sqlalchemy/statements/table_sql.py::TableSql": "It caches by the name.",
 }
 

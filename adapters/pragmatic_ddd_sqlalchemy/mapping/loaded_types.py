@@ -11,9 +11,9 @@ from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
-from sqlalchemy.dialects.mysql.base import MySQLDialect
 
 from pragmatic_ddd.domain.typed_ids import field_names, id_class
+from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.column_types import (
     EnumValueType,
     ExactDecimalType,
@@ -46,12 +46,6 @@ _OTHER_CLASSES: Mapping[type, str] = {
     tuple: _CODEC,
     set: f"{_CODEC}, and use a frozenset",
     frozenset: _CODEC,
-}
-# For each type that is declared without a precision: what it keeps, and what to use instead.
-_MYSQL_ROUNDING: Mapping[str, tuple[str, str]] = {
-    "NUMERIC": ("whole numbers", "ExactDecimalType(precision, scale)"),
-    "DECIMAL": ("whole numbers", "ExactDecimalType(precision, scale)"),
-    "FLOAT": ("six digits", "sa.Double"),
 }
 _TYPE_FOR = {**_JSON_CLASSES, **_OTHER_CLASSES}
 _LOST_IN_JSON = (*_OTHER_CLASSES, collections.Counter, collections.defaultdict, collections.deque)
@@ -111,20 +105,18 @@ def watch_time_zones(entity_class: type, columns: Mapping[str, sa.Column[Any]]) 
 
 
 def watch_rounding(entity_class: type, columns: Mapping[str, sa.Column[Any]]) -> None:
-    """Warn about number types that round only on MySQL, which tests on SQLite do not show."""
+    """Warn about number types that this database rounds, which tests on another do not show."""
     numbers = [
         column for column in columns.values() if isinstance(column.type, sa.Numeric | sa.Float)
     ]
 
     def check(_mapper: object, connection: sa.Connection, _entity: object) -> None:
-        if not isinstance(connection.dialect, MySQLDialect):
-            return
+        user_columns = columns_of(connection.dialect)
         for column in numbers:
-            if rounding := _MYSQL_ROUNDING.get(column.type.compile(connection.dialect)):
-                precision, needed = rounding
+            if rounding := user_columns.rounding(column, connection.dialect):
                 warn_once(
-                    f"{column} rounds to {precision} on MySQL and MariaDB",
-                    f"migrate the column to the type {needed}",
+                    f"{column} is declared as {rounding.description}",
+                    f"migrate the column to a type such as {rounding.better_type}",
                 )
 
     if numbers:

@@ -12,7 +12,7 @@ from sqlalchemy.orm import class_mapper
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
-from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import find_unmapped
 
 
@@ -24,7 +24,7 @@ def unmapped_fields(saga: type[Saga]) -> list[Problem]:
 
 def rounded_fields(saga: type[Saga], dialect: sa.Dialect) -> Iterator[Problem]:
     """Yield a warning for each number that this database rounds by default."""
-    user_columns = backend_of(dialect).user_columns
+    user_columns = columns_of(dialect)
     for name, column in class_mapper(saga, configure=False).columns.items():
         is_stored = isinstance(column, sa.Column)  # a column_property is an expression
         if not is_stored or not isinstance(column.type, sa.Numeric | sa.Float):

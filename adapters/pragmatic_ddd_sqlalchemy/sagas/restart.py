@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import MANYTOONE, Mapper, Session, attributes, object_mapper, with_parent
 
 from pragmatic_ddd.domain import Saga
-from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.session.children import Relationship, is_content
 
 
@@ -98,7 +98,7 @@ def _value_if_unset(connection: sa.Connection, column: sa.Column[Any]) -> object
     # The declared text is DDL, which need not be an expression, so the database is asked instead.
     is_declared = isinstance(column.server_default, sa.DefaultClause)
     if is_declared or (column.server_default is not None and column.nullable):
-        user_columns = backend_of(connection.dialect).user_columns
+        user_columns = columns_of(connection.dialect)
         return sa.literal_column(user_columns.server_default(column, connection))
     # A required column was filled by a trigger or a listener, which an UPDATE does not run.
     return sa.null() if column.nullable else column

@@ -91,7 +91,7 @@ def test_exactly_the_columns_that_round_a_number_warn(database, caplog):
         stored = session.execute(sa.select(numbers)).mappings().one()
 
     rounded = [name for name in values if stored[name] != values[name]]
-    assert re.findall(r"numbers\.(\w+) rounds", caplog.text) == rounded
+    assert re.findall(r"numbers\.(\w+) is declared as", caplog.text) == rounded
 
 
 def test_a_hand_written_mapping_rejects_an_invariant_of_a_value_object():
