@@ -14,6 +14,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.durable.bursts import Burst, LastTurns
 from pragmatic_ddd.application.durable.rate_limiter import Booking, ClockReading, TurnRequest
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import sets_only
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.durable.tables import burst_table
 from pragmatic_ddd_sqlalchemy.errors import is_missing_table_error, is_permission_error
@@ -41,7 +42,8 @@ class SqlAlchemyTurnSchedule:
         self._transactions = transactions
         self._key = {"group": group, "subscriber": subscriber}
         book = transactions.shortcuts.book_turn
-        self._book = None if book is None else TableSql(table, book)
+        self._book = None if book is None else TableSql(table, book.sql)
+        self._book_fields = frozenset[str]() if book is None else book.book_fields
         self._insert_or_lock = TableSql(table, lambda backend: backend.deliveries.lock_last_turn)
         self._read = TableSql(table, _READ, {"has_key": _HAS_KEY})
         self._update = TableSql(table, _UPDATE, {"has_key": _HAS_KEY})
@@ -74,7 +76,7 @@ class SqlAlchemyTurnSchedule:
         )
 
     def _book_without_burst(self, request: TurnRequest) -> Booking:
-        if (book := self._book) is not None:
+        if (book := self._book) is not None and sets_only(request, self._book_fields):
             return self._transactions.single(
                 lambda connection: self._book_in_one_statement(connection, book, request)
             )

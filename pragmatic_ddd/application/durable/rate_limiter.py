@@ -32,7 +32,8 @@ _MIN_READINGS = 3
 _RECENT_BOOKINGS = 5
 
 
-class TurnRequest(NamedTuple):
+@attrs.frozen
+class TurnRequest:
     """A request for consecutive turns.
 
     Attributes:

@@ -149,6 +149,14 @@ class IReleaseStatement(Protocol):
 
 
 @attrs.frozen(kw_only=True)
+class BookStatement:
+    """Books the turns of a rate limit without a transaction."""
+
+    sql: str
+    book_fields: frozenset[str]  # of a TurnRequest
+
+
+@attrs.frozen(kw_only=True)
 class DeliveryShortcuts:
     """The shortcuts of one delivery store."""
 
@@ -180,7 +188,7 @@ class Shortcuts:
     """
 
     for_store: Callable[[StoreParts], DeliveryShortcuts] = lambda _: DeliveryShortcuts()
-    book_turn: str | None = None
+    book_turn: BookStatement | None = None
 
 
 NO_SHORTCUTS = Shortcuts()

@@ -26,6 +26,7 @@ from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import QUEUES_PER_WORKER
 from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
     Appended,
+    BookStatement,
     DeliveryShortcuts,
     IAppender,
     Polled,
@@ -286,7 +287,10 @@ def _for_store(parts: StoreParts) -> DeliveryShortcuts:
     )
 
 
-SHORTCUTS = Shortcuts(for_store=_for_store, book_turn=delivery_sql.BOOK_TURN)
+_BOOK_TURN = BookStatement(
+    sql=delivery_sql.BOOK_TURN, book_fields=frozenset({"turns", "interval", "earliest", "latest"})
+)
+SHORTCUTS = Shortcuts(for_store=_for_store, book_turn=_BOOK_TURN)
 
 
 def _source(table: str, parameter: str) -> str:

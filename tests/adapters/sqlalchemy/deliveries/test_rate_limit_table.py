@@ -4,6 +4,7 @@ import datetime as dt
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 
+import attrs
 import pytest
 import sqlalchemy as sa
 
@@ -33,7 +34,7 @@ from tests.waiting import eventually
 TABLE = rate_limit_table(sa.MetaData())
 BURSTS = burst_table(sa.MetaData())
 HOURLY = TurnRequest(turns=1, interval=3600.0, earliest=0.0, latest=0.5)
-WITH_BURST = HOURLY._replace(interval=5000.0, burst=Burst(5, 5000.0, even_interval=3600.0))
+WITH_BURST = attrs.evolve(HOURLY, interval=5000.0, burst=Burst(5, 5000.0, even_interval=3600.0))
 
 
 @pytest.fixture
@@ -60,6 +61,25 @@ def test_concurrent_bookings_get_consecutive_turns(schedule_of):
     assert bookings[0].first_turn - bookings[0].clock.database_time == pytest.approx(50, abs=20)
 
 
+@attrs.frozen
+class WeightedRequest(TurnRequest):
+    weight: int = 1
+
+
+@on_postgresql
+@pytest.mark.parametrize(("weight", "takes_shortcut"), [(1, True), (2, False)])
+def test_a_request_with_an_unknown_field_takes_the_general_path(
+    schedule_of, engine, weight, takes_shortcut
+):
+    statements = []
+    sa.event.listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+
+    booking = schedule_of("shop", "mail").book(WeightedRequest(1, 3600.0, 0.0, 0.5, weight=weight))
+
+    assert booking.is_granted
+    assert any("WITH booked" in statement for statement in statements) is takes_shortcut
+
+
 @on_every_database
 def test_a_rejection_books_nothing_and_a_changed_limit_applies_at_once(schedule_of):
     schedule = schedule_of("shop", "mail")
@@ -68,7 +88,7 @@ def test_a_rejection_books_nothing_and_a_changed_limit_applies_at_once(schedule_
         rejected = schedule.book(HOURLY)
         assert not rejected.is_granted
         assert rejected.first_turn - first.first_turn == pytest.approx(3600)
-    assert schedule.book(HOURLY._replace(interval=0.1)).is_granted
+    assert schedule.book(attrs.evolve(HOURLY, interval=0.1)).is_granted
     assert not schedule.book(HOURLY).is_granted
     assert schedule_of("shop", "pdf").book(HOURLY).is_granted
     assert schedule_of("billing", "mail").book(HOURLY).is_granted
@@ -99,7 +119,7 @@ def test_a_process_without_a_burst_waits_for_the_turns_that_a_burst_has_used(sch
 def test_a_booking_without_a_burst_voids_the_saved_turns(schedule_of):
     schedule = schedule_of("shop", "mail")
     assert schedule.book(WITH_BURST).is_granted
-    assert schedule.book(HOURLY._replace(interval=0.1)).is_granted
+    assert schedule.book(attrs.evolve(HOURLY, interval=0.1)).is_granted
 
     assert not schedule.book(WITH_BURST).is_granted
 
@@ -110,7 +130,7 @@ def test_a_smaller_burst_waits_for_the_turns_that_a_larger_one_has_used(schedule
     for _ in range(5):
         assert schedule.book(WITH_BURST).is_granted
 
-    rejected = schedule.book(HOURLY._replace(interval=4000.0, burst=Burst(2, 4000.0, 3600.0)))
+    rejected = schedule.book(attrs.evolve(HOURLY, interval=4000.0, burst=Burst(2, 4000.0, 3600.0)))
 
     wait = rejected.first_turn - rejected.clock.database_time
     assert wait == pytest.approx(4 * 3600 + 4000, abs=60)
@@ -146,7 +166,7 @@ def test_a_raised_limit_without_a_burst_makes_up_for_the_calls_at_its_own_rate(s
     for _ in range(5):
         assert schedule.book(WITH_BURST).is_granted
 
-    first, second = (schedule.book(HOURLY._replace(interval=100.0)) for _ in range(2))
+    first, second = (schedule.book(attrs.evolve(HOURLY, interval=100.0)) for _ in range(2))
 
     assert first.first_turn - first.clock.database_time == pytest.approx(5 * 100, abs=20)
     assert second.first_turn == pytest.approx(first.first_turn, abs=0.001)
@@ -161,7 +181,7 @@ def test_a_limit_without_a_burst_waits_at_the_earlier_rate_once_that_table_is_dr
         assert schedule.book(WITH_BURST).is_granted
     BURSTS.drop(engine)
 
-    rejected = schedule.book(HOURLY._replace(interval=100.0))
+    rejected = schedule.book(attrs.evolve(HOURLY, interval=100.0))
 
     wait = rejected.first_turn - rejected.clock.database_time
     assert wait == pytest.approx(4 * 3600 + 100, abs=60)
@@ -230,7 +250,7 @@ def test_a_booking_is_one_statement(schedule_of, engine):
     schedule.book(HOURLY)
     statements = []
     sa.event.listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
-    assert schedule.book(HOURLY._replace(interval=0.1)).is_granted
+    assert schedule.book(attrs.evolve(HOURLY, interval=0.1)).is_granted
     assert len(statements) == 1
 
 

@@ -159,8 +159,8 @@ def test_a_crash_is_attributed_only_to_the_started_delivery(store, database):
     store.store(events("a1 a2 b1"))
     assert store.mark_started(claim(store)[0].deliveries[0])
     pass_time(database)
-    found = [one for queue in claim(store) or claim(store) for one in queue.deliveries]
-    assert {one.message.message_id: one.crashes for one in found} == {
+    found = [delivery for queue in claim(store) or claim(store) for delivery in queue.deliveries]
+    assert {delivery.message.message_id: delivery.crashes for delivery in found} == {
         "a1": 1,
         "a2": 0,
         "b1": 0,
