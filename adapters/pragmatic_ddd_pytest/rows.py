@@ -30,7 +30,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
     NO_SHORTCUTS,
     Shortcuts,
 )
-from pragmatic_ddd_sqlalchemy.backends.sqlite.unprepared import is_unprepared
+from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.event_loops import running_loop
@@ -187,7 +187,7 @@ def has_begun_in_sqlite(connection: sa.Connection) -> bool:
     """Return whether SQLite has a transaction open. On an unprepared engine, a read opens none."""
     if connection.dialect.name != "sqlite" or not connection.in_transaction():
         return False
-    if not is_unprepared(connection.dialect):
+    if not transactions_of(connection.dialect).locks_at_first_write(connection.dialect):
         return True
     driver = None if connection.invalidated else connection.connection.driver_connection
     return driver is not None and bool(driver.in_transaction)

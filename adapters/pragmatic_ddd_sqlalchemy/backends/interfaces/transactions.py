@@ -58,7 +58,13 @@ class ITransactionRules(Protocol):
 
     def driver_commits(self, connection: sa.Connection) -> bool:
         """Detect autocommit set on the driver, as by ``connect_args={"autocommit": True}``."""
-        return getattr(connection.connection.dbapi_connection, "autocommit", False) is True
+        pooled = connection.connection
+        # In MySQL drivers, which third-party dialects also use, ``autocommit`` is a setter. Older
+        # async adapters hide the getter.
+        get_autocommit = getattr(pooled.driver_connection, "get_autocommit", None)
+        if callable(get_autocommit):
+            return bool(get_autocommit())
+        return getattr(pooled.dbapi_connection, "autocommit", False) is True
 
     def take_write_lock(self, connection: sa.Connection, table: sa.Table | None) -> None:
         """Lock the database until the transaction ends, if it has neither row locks nor that one.
@@ -68,6 +74,18 @@ class ITransactionRules(Protocol):
             table: An existing table. Without one, a transaction that the application's own listener
                 has begun takes the lock only at its first write.
         """
+        return
+
+    def locks_at_first_write(self, dialect: sa.Dialect) -> bool:
+        """Return whether a transaction has neither row locks nor, until it writes, that lock."""
+        return False
+
+    def begin_with_write_lock(self, connection: sa.Connection) -> bool:
+        """Take that lock unless BEGIN was already sent. Return whether this did so."""
+        return False
+
+    def release_write_lock(self, connection: sa.Connection) -> None:
+        """Undo ``begin_with_write_lock`` and later writes. SQLAlchemy's transaction continues."""
         return
 
     def reporting_long_lock(

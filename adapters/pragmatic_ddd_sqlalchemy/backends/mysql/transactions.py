@@ -30,13 +30,6 @@ class MySqlTransactionRules(ITransactionRules):
     locks_beyond_snapshot = True
     commit_statements = _COMMIT
 
-    def driver_commits(self, connection: sa.Connection) -> bool:
-        # In these drivers ``autocommit`` is a setter, and older async adapters hide the getter.
-        get_autocommit = getattr(connection.connection.driver_connection, "get_autocommit", None)
-        if callable(get_autocommit):
-            return bool(get_autocommit())
-        return super().driver_commits(connection)
-
     def prefer_read_committed(self, connection: sa.Connection) -> bool:
         if chosen_isolation_level(connection):
             return True

@@ -28,6 +28,15 @@ class SqliteTransactionRules(ITransactionRules):
     def take_write_lock(self, connection: sa.Connection, table: sa.Table | None) -> None:
         unprepared.take_write_lock(connection, table)
 
+    def locks_at_first_write(self, dialect: sa.Dialect) -> bool:
+        return unprepared.is_unprepared(dialect)
+
+    def begin_with_write_lock(self, connection: sa.Connection) -> bool:
+        return unprepared.begin_with_write_lock(connection)
+
+    def release_write_lock(self, connection: sa.Connection) -> None:
+        unprepared.release_write_lock(connection)
+
     def reporting_long_lock(
         self, dialect: sa.Dialect, key: tuple[str, ...], reminder: Reminder
     ) -> AbstractContextManager[None] | None:

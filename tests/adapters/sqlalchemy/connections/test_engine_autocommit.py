@@ -60,6 +60,15 @@ def test_local_transactions_are_rejected(service: str) -> None:
         assert shop.orders() == {}
 
 
+@pytest.mark.service("mariadb")
+def test_local_transactions_are_rejected_with_a_third_party_mysql_dialect() -> None:
+    with shop_on("mariadb") as shop, engine_of_such_a_driver(shop) as engine:
+        engine.connect().close()
+        engine.dialect.name = "tidb"
+        with pytest.raises(UnitOfWorkError, match="AUTOCOMMIT"):
+            SqlAlchemyTransactionOperations(engine).execute(lambda: None)
+
+
 @pytest.mark.parametrize("service", SERVERS)
 def test_the_transactions_of_the_store_are_rejected(service: str) -> None:
     with shop_on(service) as shop, engine_of_such_a_driver(shop) as engine:
