@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.identifiers import SegmentIdGenerator
@@ -29,8 +30,10 @@ from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.sequences import (
     any_allocator,  # noqa: F401  # a fixture
     engine_of,
+    sequences_on,
     sqlite_allocator,  # noqa: F401  # a fixture
 )
+from tests.databases import postgresql_engine
 from tests.script import needs_fork
 
 _LONG = dt.timedelta(seconds=40)
@@ -44,6 +47,18 @@ def test_creating_an_existing_sequence_changes_nothing(
     any_allocator.create("test", first=500)
 
     assert any_allocator.allocate("test", size=1).first == 42
+
+
+@pytest.mark.service("postgresql")
+def test_ids_are_allocated_on_a_database_without_a_back_end() -> None:
+    with sequences_on(postgresql_engine()) as creator:
+        # With an async engine, the allocator uses a pool of the kind that the stores use.
+        engine = create_async_engine(creator.engine.url.set(drivername="postgresql+psycopg"))
+        engine.dialect.name = "cockroachdb"
+        allocator = SqlAlchemySegmentAllocator(engine.sync_engine, creator.table)
+        segments = [allocator.allocate("test", size=10) for _ in range(2)]
+
+    assert [segment.first for segment in segments] == [1, 11]
 
 
 def test_a_sequence_can_be_created_concurrently(
