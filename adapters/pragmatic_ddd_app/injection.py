@@ -6,6 +6,7 @@ import inspect
 import logging
 import types
 import typing
+from collections import ChainMap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -154,7 +155,7 @@ def command_parameters(name: str, function: Callable[..., object]) -> list[Param
 
 
 def annotation_of(
-    handler: Callable[..., object], position: int, classes: Sequence[type] = ()
+    handler: Callable[..., object], position: int, classes: Mapping[str, type] | None = None
 ) -> object:
     """Return one parameter's annotation. The others may name types that are not imported."""
     parameters = list(signature_of(handler).parameters.values())
@@ -166,10 +167,12 @@ def annotation_of(
     if not inspect.isroutine(function):
         function = type(function).__call__
     # The classes resolve names that are local to an application factory.
-    known = (*_SYNC_TYPES, *_ASYNC_TYPES, MessageContext, IBroadcastMessenger, *classes)
-    names = {cls.__name__: cls for cls in known} | getattr(function, "__globals__", {})
+    own_classes = (*_SYNC_TYPES, *_ASYNC_TYPES, MessageContext, IBroadcastMessenger)
+    module_names = getattr(function, "__globals__", {})
+    # Not merged, because both the module and the classes grow with the number of handlers.
+    scopes: list[Any] = [module_names, classes or {}, {cls.__name__: cls for cls in own_classes}]
     try:
-        return typing.get_type_hints(holder, names)["parameter"]
+        return typing.get_type_hints(holder, module_names, ChainMap(*scopes))["parameter"]
     except (NameError, AttributeError, SyntaxError, TypeError):
         return (
             annotation.__forward_arg__ if isinstance(annotation, typing.ForwardRef) else annotation

@@ -3,26 +3,30 @@
 from collections.abc import Sequence
 
 from pragmatic_ddd.application.diagnosis import Problem, warning
-from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
+from pragmatic_ddd_app.declarations.subscription import Subscription, by_name, subscribed_names
 
 
 def dependency_warnings(
     dependents: Sequence[Subscription], declared: Sequence[Subscription]
 ) -> list[Problem]:
     """Return a warning for each dependency of these subscribers that skips events or ticks."""
-    latest_only = [subscription for subscription in declared if subscription.options.latest_only]
+    handlers = by_name(declared)
+    edges = [
+        (dependent, dependency)
+        for dependent in dependents
+        for name in dependent.depends_on
+        for dependency in handlers.get(name, ())
+    ]
     pairs = {
         (dependent.name, dependency.name)
-        for dependent in dependents
-        for dependency in latest_only
-        if dependency.name in dependent.depends_on
+        for dependent, dependency in edges
+        if dependency.options.latest_only
         and not subscribed_names([dependent]).isdisjoint(subscribed_names([dependency]))
     }
     cron_pairs = {
         (dependent.name, dependency.name)
-        for dependent in dependents
-        for dependency in declared
-        if dependency.name in dependent.depends_on and dependent.cron_ticks & dependency.cron_ticks
+        for dependent, dependency in edges
+        if dependent.cron_ticks & dependency.cron_ticks
     }
     return [
         *(_warning(*pair) for pair in sorted(pairs - cron_pairs)),

@@ -6,14 +6,15 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.saga import steps_of
+from pragmatic_ddd_app.declarations.known_events import KnownEvents
 from pragmatic_ddd_app.declarations.sagas import SagaDeclaration
-from pragmatic_ddd_app.declarations.subscription import EventTypes, Subscription
+from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.injection import annotation_of
 
 _CONTAINERS = (typing.Union, types.UnionType, list, Sequence, Iterable)
 
 
-def unlisted_events(declared: Iterable[object], listed: EventTypes) -> list[type[DomainEvent]]:
+def unlisted_events(declared: Iterable[object], listed: KnownEvents) -> list[type[DomainEvent]]:
     """Return the named classes that these handlers take, and that match no listed class.
 
     A base class that has a listed subclass stands for its subclasses, so it is not added.
@@ -21,11 +22,11 @@ def unlisted_events(declared: Iterable[object], listed: EventTypes) -> list[type
     return [
         event
         for event in handled_classes(declared, listed)
-        if event.event_type and not any(issubclass(other, event) for other in listed)
+        if event.event_type and not listed.subclasses_of(event)
     ]
 
 
-def handled_classes(declared: Iterable[object], listed: EventTypes) -> list[type[DomainEvent]]:
+def handled_classes(declared: Iterable[object], listed: KnownEvents) -> list[type[DomainEvent]]:
     """Return the classes that these handlers take, with or without a name."""
     found = [
         event
@@ -36,12 +37,12 @@ def handled_classes(declared: Iterable[object], listed: EventTypes) -> list[type
     return list(dict.fromkeys(found))
 
 
-def _annotations(declaration: object, known: EventTypes) -> Iterator[object]:
+def _annotations(declaration: object, known: KnownEvents) -> Iterator[object]:
     if isinstance(declaration, Subscription):
-        yield declaration.event_type or annotation_of(declaration.handler, 0, known)
+        yield declaration.event_type or annotation_of(declaration.handler, 0, known.by_class_name)
     elif isinstance(declaration, SagaDeclaration):
         for name in steps_of(declaration.saga):
-            yield annotation_of(getattr(declaration.saga, name), 1, known)
+            yield annotation_of(getattr(declaration.saga, name), 1, known.by_class_name)
 
 
 def _classes_in(annotation: object) -> Iterator[type[DomainEvent]]:

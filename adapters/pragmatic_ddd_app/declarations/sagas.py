@@ -16,8 +16,9 @@ from pragmatic_ddd.domain.constructors import declared_signature
 from pragmatic_ddd.domain.saga import SagaStep, steps_of
 from pragmatic_ddd.errors import SagaCorrelationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery
+from pragmatic_ddd_app.declarations.known_events import KnownEvents
 from pragmatic_ddd_app.declarations.options import DurableOptions
-from pragmatic_ddd_app.declarations.subscription import EventTypes, Subscription, event_types_of
+from pragmatic_ddd_app.declarations.subscription import Subscription, event_types_of
 from pragmatic_ddd_app.injection import annotation_of
 from pragmatic_ddd_app.middleware import Middleware
 from pragmatic_ddd_sqlalchemy.sagas.handler import SagaHandler
@@ -59,11 +60,11 @@ class SagaDeclaration:
         if problem := self.options.problem():
             raise self.error(problem)
 
-    def steps(self, known: EventTypes) -> dict[type[DomainEvent], tuple[str, SagaStep]]:
+    def steps(self, known: KnownEvents) -> dict[type[DomainEvent], tuple[str, SagaStep]]:
         """Return the method for each event, or raise ``SubscriptionError``."""
         found: dict[type[DomainEvent], tuple[str, SagaStep]] = {}
         for name, step in steps_of(self.saga).items():
-            wanted = annotation_of(getattr(self.saga, name), 1, known)
+            wanted = annotation_of(getattr(self.saga, name), 1, known.by_class_name)
             where = f"saga method {self.saga.__qualname__}.{name}"
             for event in event_types_of(where, wanted, known):
                 if event in found:
@@ -92,7 +93,7 @@ class SagaDeclaration:
             raise self.error("its events need a version to stay in order: add the Versioned mixin")
 
     def subscriptions(
-        self, handler: SagaHandler, known: EventTypes, *, is_async: bool
+        self, handler: SagaHandler, known: KnownEvents, *, is_async: bool
     ) -> Iterator[Subscription]:
         """Yield a subscription for each event."""
         retry = self.options.retry or Retry()
@@ -127,7 +128,7 @@ def declarations_of(sagas: object) -> list[SagaDeclaration]:
     return [SagaDeclaration(saga=saga) for saga in sagas]
 
 
-def possible_timeouts(declared: Iterable[object], known: EventTypes) -> set[type[DomainEvent]]:
+def possible_timeouts(declared: Iterable[object], known: KnownEvents) -> set[type[DomainEvent]]:
     """Return the events that sagas handle after their start. A timeout needs no topic."""
     return {
         event

@@ -19,6 +19,7 @@ from pragmatic_ddd.domain.callables import is_async, takes_arguments
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery, ISubscriberRegistry
 from pragmatic_ddd.ports.inbox import IGapPolicy, IInbox
+from pragmatic_ddd_app.declarations.known_events import KnownEvents
 from pragmatic_ddd_app.declarations.options import DurableOptions
 from pragmatic_ddd_app.injection import Parameter, Source, annotation_of, parameters_of
 from pragmatic_ddd_app.middleware import Middleware
@@ -101,7 +102,7 @@ class Subscription:
         if self.on_gap is not None:
             check_port("on_gap", self.on_gap, IGapPolicy)
 
-    def resolved(self, known: EventTypes, *, is_engine_async: bool) -> Self:
+    def resolved(self, known: KnownEvents, *, is_engine_async: bool) -> Self:
         """Return a copy for one application, or raise ``SubscriptionError``."""
         found = attrs.evolve(
             self,
@@ -142,11 +143,11 @@ class Subscription:
         if problem:
             raise SubscriptionError(f"subscriber {self.name!r}: {problem}")
 
-    def _wanted(self, known: EventTypes) -> object:
+    def _wanted(self, known: KnownEvents) -> object:
         """Return the class or union of its events, by default from the first annotation."""
         if self.event_type is not None:
             return self.event_type
-        annotation = annotation_of(self.handler, 0, known)
+        annotation = annotation_of(self.handler, 0, known.by_class_name)
         items = typing.get_args(annotation)
         is_list = typing.get_origin(annotation) in (list, Sequence, Iterable) and len(items) == 1
         if is_list and self.options.batch_size is None:
@@ -207,7 +208,15 @@ def subscribed_names(subscriptions: Iterable[Subscription]) -> set[str]:
     return {name for event in events for name in (event.event_type, *event.event_aliases)}
 
 
-def event_types_of(owner: str, wanted: object, known: EventTypes, advice: str = "") -> EventTypes:
+def by_name(subscriptions: Iterable[Subscription]) -> dict[str, list[Subscription]]:
+    """Return the handlers of each subscriber."""
+    handlers: dict[str, list[Subscription]] = {}
+    for subscription in subscriptions:
+        handlers.setdefault(subscription.name, []).append(subscription)
+    return handlers
+
+
+def event_types_of(owner: str, wanted: object, known: KnownEvents, advice: str = "") -> EventTypes:
     """Return the known events that match a class or a union."""
     is_union = typing.get_origin(wanted) in (typing.Union, types.UnionType)
     found: list[type[DomainEvent]] = []
@@ -218,7 +227,7 @@ def event_types_of(owner: str, wanted: object, known: EventTypes, advice: str = 
                 f"{owner}: annotate the handler's first parameter with an event "
                 f"class{advice}; got {got}"
             )
-        matches = [each for each in known if issubclass(each, one)]
+        matches = known.subclasses_of(one)
         if not matches:
             raise SubscriptionError(f"{owner}: {unlisted_event_advice(one)}")
         found += matches

@@ -23,7 +23,7 @@ from pragmatic_ddd.application.durable.subscribers import (
 from pragmatic_ddd.errors import ConcurrencyError, SubscriptionError
 from pragmatic_ddd.ports import OutboxMessage, message_headers
 from pragmatic_ddd_app.declarations.read_model_effects import check_writes
-from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
+from pragmatic_ddd_app.declarations.subscription import Subscription, by_name, subscribed_names
 from pragmatic_ddd_app.handlers.concurrency import TaskWorkers
 from pragmatic_ddd_app.handlers.connection_slots import ConnectionSlots
 from pragmatic_ddd_app.handlers.context import HandlerContext, name_in
@@ -70,8 +70,7 @@ class DurableHandlers:
     def build(self, subscriptions: Sequence[Subscription]) -> list[DurableSubscriber]:
         """Return one subscriber for each name, or raise ``SubscriptionError``."""
         subscribers = []
-        for name in dict.fromkeys(subscription.name for subscription in subscriptions):
-            named = [subscription for subscription in subscriptions if subscription.name == name]
+        for name, named in by_name(subscriptions).items():
             handlers: dict[str, DurableHandler] = {}
             for subscription in named:
                 handlers |= dict.fromkeys(

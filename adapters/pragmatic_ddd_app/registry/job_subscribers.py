@@ -39,8 +39,7 @@ _START_SETTINGS = {"kafka": "kafka.auto-offset-reset", "redis": "redis.new-group
 class _ISubscriptions(Protocol):
     """What jobs need of the application's ``Subscriptions``, which owns ``JobSubscribers``."""
 
-    @property
-    def declared(self) -> Sequence[Subscription]: ...
+    def of_event(self, event: type[Job], /) -> Sequence[Subscription]: ...
 
     def topics_of(self, subscription: Subscription, /) -> Collection[str]: ...
 
@@ -82,7 +81,7 @@ class JobSubscribers:
         with self._lock:
             return any(
                 subscription.options.latest_only and runs_job(subscription, job)
-                for subscription in self._subscriptions.declared
+                for subscription in self._subscriptions.of_event(job)
             )
 
     def register(
@@ -177,7 +176,7 @@ class JobSubscribers:
     def _subscribers_of(self, job: type[Job]) -> list[Subscription]:
         """Return the subscribers that run a job, as if they took no other event."""
         with self._lock:  # in a process that has not started, this may add a router's subscribers
-            declared = list(self._subscriptions.declared)
+            declared = self._subscriptions.of_event(job)
         # A read model does no work, and only its own registration loads its past events.
         return [
             attrs.evolve(subscription, event_types=[job])

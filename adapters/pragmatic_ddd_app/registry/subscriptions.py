@@ -15,7 +15,7 @@ from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpects
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.events import BrokerEventManager, SubscriberRegistry
 from pragmatic_ddd.application.inbox import OnceSubscriber
-from pragmatic_ddd.domain import Job
+from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, ISubscriberRegistry
 from pragmatic_ddd_app.declarations.broadcast_order import broadcast_warnings
@@ -41,6 +41,7 @@ from pragmatic_ddd_app.registry.read_models import (
     define_read_model_table,
     read_models_of,
 )
+from pragmatic_ddd_app.registry.subscription_index import SubscriptionIndex
 from pragmatic_ddd_app.wiring.arguments import checked_propagate
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_app.wiring.retention import InboxConfig
@@ -76,7 +77,8 @@ class Subscriptions:
         self.own_loop = LoopThread("subscribers-loop")
         self.inbox = InboxConfig.bind(wiring.settings)
         timers = wiring.outbox.timers
-        self._declared: list[Subscription] = []
+        self._index = SubscriptionIndex()
+        self._declared = self._index.declared
         self.durable = None if timers is None else DurableSetup(wiring, timers, self._declared)
         host_container = None
         if container is not None and not isinstance(container, punq.Container):
@@ -113,6 +115,11 @@ class Subscriptions:
         self._take_from_routers()
         return self._declared
 
+    def of_event(self, event: type[DomainEvent]) -> Sequence[Subscription]:
+        """Return those of ``declared`` that take an event."""
+        self._take_from_routers()
+        return self._index.of_event(event)
+
     @property
     def receives(self) -> bool:
         """Whether the event manager consumes events, in a process that runs subscribers."""
@@ -131,13 +138,13 @@ class Subscriptions:
         if self.durable is None:
             fix = "pass Application(durable=True), and create its tables"
             raise ConfigurationError([f"cron job {declared.name!r}: {fix}"])
-        self.durable.add_cron(declared)
-        self._declared[:] = map(self.durable.with_cron_ticks, self._declared)
+        schedule = self.durable.add_cron(declared)
+        self._declared[:] = map(schedule.applied_to, self._declared)
 
     def _add_subscriber(self, declared: Subscription) -> None:
         messaging = self._messaging
         if self.durable is not None:
-            self.durable.check(declared, self._declared)
+            self.durable.check(declared, self._index.named(declared.name))
         elif (options := declared.options.given()) and not declared.tables:
             raise SubscriptionError(
                 f"subscriber {declared.name!r}: {options[0]} needs durable subscribers: pass "
@@ -146,18 +153,18 @@ class Subscriptions:
         new = declared.resolved(messaging.events, is_engine_async=self.context.sessions.is_async)
         if self.durable is not None:
             new = self.durable.with_cron_ticks(new)
-        check_read_models(self._wiring, [*self._declared, new])
-        trial = InMemoryEventManager(messaging.serializer)  # finds duplicates and cycles
-        for one in (*self._declared, new):
-            one.register(trial, lambda _: None)
+        related = self._index.related_to(new)
+        check_read_models(self._wiring, [*related, new])
+        self._check_registration(new)
         if self.inbox.namespace and (new.inbox or isinstance(new.handler, OnceSubscriber)):
             name_in(self.inbox.namespace, getattr(new.handler, "subscriber", new.name))
-        self._check_topics(new)
+        self._check_topics(new, related)
         if messaging.formats:
             self._check_formats(new)
-        self._describe(messaging.inspected, [*self._declared, new])
+        self._set_topics(messaging.inspected, [new])
         self.define_tables(new)
-        self._declared.append(new)
+        self._index.add(new)
+        self._expect_subscribers(messaging.inspected)
         takes_all = len(new.event_types) == len(messaging.events)
         if self.durable is not None and new.saga is None and not takes_all:
             self.durable.timers.subscribed |= dict.fromkeys(subscribed_names([new]), new.name)
@@ -179,7 +186,8 @@ class Subscriptions:
         """Name the consumed events to an event manager, and register the roles' subscribers."""
         if problems := self.format_problems(roles):
             raise ConfigurationError(list(map(str, problems)))
-        self._describe(manager, self.declared)
+        self._set_topics(manager, self.declared)
+        self._expect_subscribers(manager)
         if self.durable is not None:  # a start that will fail must not register its subscribers
             self._register_topics(trial := SubscriberRegistry())
             trial.close()
@@ -367,11 +375,20 @@ class Subscriptions:
         routes = [(event.event_type, to) for event in one.event_types for to in (None, one.name)]
         return self._messaging.topics(routes)
 
-    def _check_topics(self, new: Subscription) -> None:
+    def _check_registration(self, new: Subscription) -> None:
+        """Find duplicates and cycles, which exist only among the subscribers of one event."""
+        trial = InMemoryEventManager(self._messaging.serializer)
+        for event in {event.event_type: event for event in new.event_types}.values():
+            for earlier in self._index.of_event(event):
+                attrs.evolve(earlier, event_types=(event,)).register(trial, lambda _: None)
+        new.register(trial, lambda _: None)
+
+    def _check_topics(self, new: Subscription, related: Sequence[Subscription]) -> None:
         """Reject what looks like a filter: an event reaches its subscribers from any topic."""
-        for one in self._declared:
-            shared = [event for event in new.event_types if event in one.event_types]
-            if shared and new.topics and one.topics and set(new.topics) != set(one.topics):
+        for one in related:
+            if not (new.topics and one.topics) or set(new.topics) == set(one.topics):
+                continue
+            if shared := [event for event in new.event_types if event in one.event_types]:
                 both = sorted({*new.topics, *one.topics})
                 raise SubscriptionError(
                     f"subscriber {new.name!r}: {one.name!r} takes {shared[0].event_type} from "
@@ -383,7 +400,7 @@ class Subscriptions:
         """Check all subscribers of each event, because they receive it from each other's topics."""
         formats, is_durable = self._messaging.formats, self.durable is not None
         for event in new.event_types:
-            sharing = [one for one in (new, *self._declared) if event in one.event_types]
+            sharing = [new, *self._index.of_event(event)]
             narrowed = [attrs.evolve(one, event_types=(event,)) for one in sharing]
             topics = [topic for one in narrowed for topic in self.topics_of(one)]
             for one in narrowed:
@@ -392,8 +409,8 @@ class Subscriptions:
                 ):
                     raise SubscriptionError(f"subscriber {one.name!r}: {problem}")
 
-    def _describe(self, manager: IEventManager, subscriptions: Sequence[Subscription]) -> None:
-        """Tell an event manager which events are consumed, and from which topics."""
+    def _set_topics(self, manager: IEventManager, subscriptions: Sequence[Subscription]) -> None:
+        """Tell an event manager from which topics these subscribers consume."""
         for one in subscriptions:
             if not one.topics or not self._messaging.has_broker:
                 continue
@@ -405,8 +422,10 @@ class Subscriptions:
                     manager.consume_from(event.event_type, one.name, one.topics)
             except ValueError as error:
                 raise SubscriptionError(f"subscriber {one.name!r}: {error}") from error
+
+    def _expect_subscribers(self, manager: IEventManager) -> None:
         if offers(manager, IExpectsSubscribers):
-            manager.expect_subscribers(subscribed_names(subscriptions))
+            manager.expect_subscribers(frozenset(self._index.event_names))
 
 
 def _reject_call(_: object) -> None:
