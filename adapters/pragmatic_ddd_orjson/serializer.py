@@ -51,7 +51,8 @@ class OrjsonEventSerializer:
         token = in_job_payload.set(has_job_payload(event))
         try:
             written = self.registry.codecs.hooks(type(event)).write(event)
-            return orjson.dumps(written)
+            # Copied, because orjson's result keeps its whole buffer, which has at least 4 kB.
+            return bytes(memoryview(orjson.dumps(written)))
         except ConversionError as error:
             failure = error
         except (orjson.JSONEncodeError, RecursionError) as error:

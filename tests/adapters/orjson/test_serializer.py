@@ -5,6 +5,7 @@ import decimal
 import enum
 import json
 import threading
+import tracemalloc
 import uuid
 from decimal import Decimal
 from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
@@ -335,3 +336,19 @@ def test_a_decimal_keeps_its_digits_in_any_decimal_context() -> None:
 
     assert isinstance(read, Priced)
     assert (read.price.as_tuple(), str(read.price)) == (price.as_tuple(), str(price))
+
+
+def test_a_small_payload_keeps_no_spare_buffer() -> None:
+    class Pinged(DomainEvent, name="serializer.pinged"):
+        pass
+
+    serializer = OrjsonEventSerializer(EventTypeRegistry(Pinged))
+    event = Pinged(aggregate_id="a")
+    tracemalloc.start()
+    try:
+        payloads = [serializer.serialize(event) for _ in range(1000)]
+        allocated, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert allocated < 2 * sum(map(len, payloads))
