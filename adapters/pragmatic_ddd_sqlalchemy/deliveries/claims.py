@@ -64,6 +64,7 @@ _LOCKED_WAIT = dt.timedelta(milliseconds=50)
 _MIN_DEPENDENCY_WAIT = dt.timedelta(seconds=1)
 _MAX_DEPENDENCY_WAIT = dt.timedelta(minutes=5)
 _MAX_POSTPONED_QUEUES = 200
+_MAX_COLUMNS = 250  # PostgreSQL rejects more than 1,664 in a result, and SQLite more than 2,000
 
 _OF_SUBSCRIBER = """FROM {indexed}
 WHERE consumer_group = :group AND subscriber = :subscriber AND event_type IN ({names})"""
@@ -166,7 +167,15 @@ class Claimer:
     def _idle_subscribers(
         self, connection: sa.Connection, group: Group, requests: Sequence[ClaimRequest]
     ) -> dict[str, Claim]:
-        """Find the active subscribers without a due queue, in one statement."""
+        """Find the active subscribers without a due queue, usually in one statement."""
+        claims: dict[str, Claim] = {}
+        for start in range(0, len(requests), _MAX_COLUMNS):
+            claims |= self._idle_among(connection, group, requests[start : start + _MAX_COLUMNS])
+        return claims
+
+    def _idle_among(
+        self, connection: sa.Connection, group: Group, requests: Sequence[ClaimRequest]
+    ) -> dict[str, Claim]:
         names = {f"name_{index}": request.subscriber for index, request in enumerate(requests)}
         key = _EARLIEST_DUE, len(names)
         if key not in self._queries:

@@ -1,6 +1,7 @@
 """A consumer group's subscriptions."""
 
 import datetime as dt
+import functools
 import json
 from collections.abc import Iterable, Sequence
 
@@ -82,18 +83,22 @@ class Group:
     def longest_delay(self, subscriber: str) -> dt.timedelta:
         """Return the longest delay of a subscriber and of those that it waits for."""
         names = [subscriber]
-        dependents = self.dependents()
         for name in names:  # it grows
-            names += [
-                dependency
-                for dependency, waiting in dependents.items()
-                if name in waiting and dependency not in names
-            ]
+            for row in self._rows_of(name):
+                names += [other for other in json.loads(row["depends_on"]) if other not in names]
         delays = (row["delay_ms"] for name in names for row in self._rows_of(name))
         return max(delays, default=0) * _MILLISECOND
 
-    def _rows_of(self, subscriber: str) -> list[SubscriptionRow]:
-        return [row for row in self.rows if row["subscriber"] == subscriber]
+    def _rows_of(self, subscriber: str) -> Sequence[SubscriptionRow]:
+        return self._rows_by_subscriber.get(subscriber, ())
+
+    @functools.cached_property
+    def _rows_by_subscriber(self) -> dict[str, list[SubscriptionRow]]:
+        """A poll asks about every subscriber, so a search for each would be quadratic."""
+        found: dict[str, list[SubscriptionRow]] = {}
+        for row in self.rows:
+            found.setdefault(row["subscriber"], []).append(row)
+        return found
 
 
 def key_of(registration: Registration) -> tuple[str, str]:

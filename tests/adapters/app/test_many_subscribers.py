@@ -1,17 +1,31 @@
 """A subscriber costs the same however many others there are, and an idle one needs no thread."""
 
+import contextlib
 import sys
 import threading
 import types
 
+import attrs
 import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application import threads
 from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd_app import Application, Job, Router, enqueue
-from tests.adapters.sqlalchemy.durable.service import HOUR, Echo, Step, an_app, publish
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    TABLES,
+    Echo,
+    Step,
+    an_app,
+    on_every_database,
+    publish,
+)
+from tests.adapters.sqlalchemy.durable.store_steps import request_for
 from tests.waiting import eventually
 
 
@@ -33,6 +47,13 @@ def executed_lines(work):
     return lines
 
 
+def job_classes(count):
+    return [
+        types.new_class(f"Kind{number}", (Job,), {"name": f"many.kind-{number}"})
+        for number in range(count)
+    ]
+
+
 def handler_of(annotation):
     def handle(_):
         pass
@@ -41,20 +62,16 @@ def handler_of(annotation):
     return handle
 
 
-@pytest.mark.parametrize("is_annotation_text", [False, True])
-def test_declaring_and_starting_take_linear_time(tmp_path, is_annotation_text):
+def test_declaring_and_starting_take_linear_time(tmp_path):
     def lines_for(count):
-        jobs = [
-            types.new_class(f"Kind{number}", (Job,), {"name": f"many.kind-{number}"})
-            for number in range(count)
-        ]
+        jobs = job_classes(count)
         engine = sa.create_engine(f"sqlite:///{tmp_path}/{count}.db")
 
         def declare_and_start():
             router = Router()
             router.subscriber("audit")(handler_of(Job))
-            for job in jobs:
-                annotation = job.__name__ if is_annotation_text else job
+            for number, job in enumerate(jobs):
+                annotation = job.__name__ if number % 2 else job
                 router.subscriber(job.__name__, depends_on=["audit"])(handler_of(annotation))
             metadata = sa.MetaData()
             app = Application(
@@ -70,18 +87,35 @@ def test_declaring_and_starting_take_linear_time(tmp_path, is_annotation_text):
             engine.dispose()
 
     lines_for(1)  # fills the caches
-    few, more, most = map(lines_for, [10, 70, 130])
+    few, more, most = map(lines_for, [10, 50, 90])
 
-    # One line for each pair of subscribers would add 1,800.
-    assert most - more == pytest.approx(more - few, abs=1000)
+    # One line for each pair of subscribers would add 1,600.
+    assert most - more == pytest.approx(more - few, abs=500)
+
+
+@on_every_database
+def test_an_idle_poll_takes_linear_time_and_has_no_limit_on_subscribers(engine):
+    def lines_for(count):
+        names = [f"kind-{number}" for number in range(count)]
+        store = SqlAlchemyDeliveryStore(transactions, TABLES, f"group-{count}", HOUR)
+        store.register([Registration(subscriber=name, event_type=name) for name in names])
+        # With fair_by, PostgreSQL takes the general path too.
+        requests = [attrs.evolve(request_for(name), fair_by="tenant") for name in names]
+
+        def poll():
+            assert [claim.queues for claim in store.claim(requests)] == [()] * count
+            assert len(store.backlogs()) == count
+
+        return executed_lines(poll)
+
+    with contextlib.closing(DeliveryTransactions(engine, TABLES, HOUR)) as transactions:
+        few = lines_for(100)
+        assert lines_for(2100) < 25 * few
 
 
 def test_enqueuing_does_not_search_all_subscribers(engine):
     def lines_for(count):
-        jobs = [
-            types.new_class(f"Kind{number}", (Job,), {"name": f"many.kind-{number}"})
-            for number in range(count)
-        ]
+        jobs = job_classes(count)
         app = an_app(engine, events=jobs)
         for job in jobs:
             app.subscriber(job.__name__)(handler_of(job))
