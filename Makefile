@@ -9,7 +9,9 @@ TEST_READY := .venv/.test-ready
 READY := .venv/.ready
 GRPC_READY := .venv-grpc/.ready
 DEMO_READY := build/demo/.ready
-PEERS_READY := build/peers/.ready
+# The part "jobs" needs Python 3.12, so it has its own environment.
+PEERS := build/peers$(if $(filter jobs,$(PARTS)),-jobs)
+PEERS_READY := $(PEERS)/.ready
 LOCK_READY := build/lock/.ready
 COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --quiet --universal \
 	--python-version 3.11 --fork-strategy fewest --no-emit-index-url --generate-hashes $(LOCK)
@@ -121,11 +123,13 @@ guards: $(READY) services ## Remove each guard from the code and check that its 
 bench: $(READY) $(GRPC_READY) services ## Run the benchmarks; QUICK=1, STRICT=1, PARTS="drain store"
 	$(BIN)/python -m tests.benchmarks $(if $(QUICK),--quick) $(if $(STRICT),--strict) $(PARTS)
 
-bench-peers: $(PEERS_READY) ## Compare the relay and durable subscribers with other libraries; QUICK=1, PARTS="outbox durable whole_path"
+bench-peers: $(PEERS_READY) ## Compare the relay, durable subscribers and jobs with other libraries; QUICK=1, PARTS="outbox durable whole_path jobs"
 	$(PYTHON) tests/services start postgresql $(if $(filter durable,$(or $(PARTS),durable)),kafka) \
-		$(if $(filter whole_path,$(or $(PARTS),whole_path)),$(foreach server,mariadb rocketmq,$(findstring $(server),$(or $(VARIANTS),$(server)))))
-	PYTHONPATH=adapters build/peers/bin/python -m tests.benchmarks.peers $(if $(QUICK),--quick) $(PARTS) \
-		$(if $(VARIANTS),--variants $(VARIANTS)) $(if $(CONTENDERS),--contenders $(CONTENDERS)) $(if $(ROUNDS),--rounds $(ROUNDS))
+		$(if $(filter whole_path,$(or $(PARTS),whole_path)),$(foreach server,mariadb rocketmq,$(findstring $(server),$(or $(VARIANTS),$(server))))) \
+		$(if $(filter jobs,$(PARTS)),$(if $(filter mariadb_rocketmq,$(VARIANTS)),mariadb rocketmq))
+	PYTHONPATH=adapters $(PEERS)/bin/python -m tests.benchmarks.peers $(if $(QUICK),--quick) $(PARTS) \
+		$(if $(VARIANTS),--variants $(VARIANTS)) $(if $(CONTENDERS),--contenders $(CONTENDERS)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
+		$(if $(WORKLOADS),--workloads $(WORKLOADS))
 
 docs: $(READY) ## Build the documentation into build/docs
 	$(BIN)/sphinx-build -W -E --keep-going -b html -d build/docs/.doctrees docs build/docs/html
@@ -181,10 +185,16 @@ $(GRPC_READY): requirements/grpc.txt pyproject.toml
 	.venv-grpc/bin/python -m pip install --quiet --no-deps --no-build-isolation -e .
 	@touch $@
 
-$(PEERS_READY): requirements/peers.txt
+build/peers/.ready: requirements/peers.txt
 	$(REQUIRE_PYTHON)
 	$(PYTHON) -m venv build/peers
 	build/peers/bin/python $(INSTALL_LOCKED) requirements/peers.txt
+	@touch $@
+
+build/peers-jobs/.ready: requirements/peers.txt
+	$(REQUIRE_PYTHON)
+	python=$$($(PYTHON) tests/benchmarks/jobs/find_python.py) && "$$python" -m venv --clear build/peers-jobs
+	build/peers-jobs/bin/python $(INSTALL_LOCKED) requirements/peers.txt
 	@touch $@
 
 $(LOCK_READY): requirements/lock.txt

@@ -83,6 +83,16 @@ MARKS: Mapping[str, Mark] = {
     "whole_path.mysql.idle_statements_per_second": _at_most(12.3, 12),
     "whole_path.worker.latency_ms": _at_most(100, 80),
     "whole_path.worker_mariadb.latency_ms": _at_most(100, 80),
+    "jobs.postgresql.tasks.rate_vs_oban": _at_least(1, 1),
+    "jobs.postgresql.tasks.rate_vs_pgqueuer": _at_least(0.9, 0.9),
+    "jobs.postgresql.tasks.cpu_vs_oban": _at_most(1, 1),
+    "jobs.postgresql.tasks.memory_mib": _at_most(110, 110),
+    "jobs.postgresql.threads.rate_vs_celery": _at_least(1.5, 1.5),
+    "jobs.postgresql.threads.memory_mib": _at_most(110, 110),
+    "jobs.postgresql.slow.rate_vs_pgqueuer": _at_least(0.6, 0.6),
+    "jobs.postgresql.pause.wait_vs_procrastinate": _at_most(2, 2),
+    "jobs.postgresql.bulk.wait_ms": _at_most(300, 300),
+    "jobs.postgresql.large.memory_mib": _at_most(110, 110),
 }
 
 

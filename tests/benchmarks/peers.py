@@ -4,7 +4,8 @@ Each library drains the same payloads and headers from its own table on the same
 in batches of 200, to a publisher that only appends to a list. A round is timed from the start of
 the relay until it has stopped after the last row. Then the order and the table are checked.
 
-That is the part ``outbox``. The other parts are in ``durable_peers.py`` and ``whole_path/``.
+That is the part ``outbox``. The other parts are in ``durable_peers.py``, ``whole_path/`` and
+``jobs/``.
 """
 
 import argparse
@@ -12,7 +13,7 @@ import asyncio
 import json
 import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 from importlib.metadata import version
 from pathlib import Path
@@ -31,18 +32,21 @@ from tests.benchmarks import durable_peers
 from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
 from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
+from tests.benchmarks.jobs import comparison as jobs
 from tests.benchmarks.measurement import Contender, in_turn
 from tests.benchmarks.publisher import NoPublisher
 from tests.benchmarks.table import show
 from tests.benchmarks.verification import check_delivered
-from tests.benchmarks.whole_path import comparison
+from tests.benchmarks.whole_path import comparison as whole_path
 
 _REPORT = Path("build/bench-peers.json")
 _PEERS = {
     "outbox": ("txoutbox", "faststream-outbox"),
     "durable": ("faststream", "procrastinate"),
     "whole_path": ("procrastinate", "pgqueuer"),
+    "jobs": ("celery", "oban", "pgqueuer", "procrastinate"),
 }
+_DEFAULT_PARTS = ("outbox", "durable", "whole_path")  # jobs needs Python 3.12
 _BATCH = 200
 _WARM_UP = 1_000
 _TIMEOUT_SECONDS = 120
@@ -78,26 +82,35 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.peers")
     parser.add_argument("--quick", action="store_true", help="use less data")
     parser.add_argument(
-        "parts", nargs="*", metavar="PART", help=f"{', '.join(_PEERS)} (default: all)"
+        "parts", nargs="*", metavar="PART", help=f"{', '.join(_PEERS)} (default: all but jobs)"
     )
-    comparison.add_options(parser)
+    _add_selection_options(parser)
     arguments = parser.parse_args()
     rows = 2_000 if arguments.quick else 20_000
     parts = {
         "outbox": lambda: measure(rows=rows, rounds=2 if arguments.quick else 3),
         "durable": lambda: durable_peers.run(quick=arguments.quick),
-        "whole_path": lambda: comparison.run(
+        "whole_path": lambda: whole_path.run(
             quick=arguments.quick,
             contenders=arguments.contenders,
             variants=arguments.variants,
             rounds=arguments.rounds,
         ),
+        "jobs": lambda: jobs.run(
+            quick=arguments.quick,
+            contenders=arguments.contenders,
+            variants=arguments.variants,
+            workloads=arguments.workloads,
+            rounds=arguments.rounds,
+        ),
     }
     if unknown := set(arguments.parts) - parts.keys():
         parser.error(f"unknown part: {', '.join(sorted(unknown))}; expected {', '.join(parts)}")
+    names = arguments.parts or _DEFAULT_PARTS
+    _check_selection(parser, arguments, names)
     _REPORT.unlink(missing_ok=True)
     findings, versions = Findings(), {}
-    for name in arguments.parts or parts:
+    for name in names:
         started = time.monotonic()
         found = parts[name]()
         show(name, found, time.monotonic() - started, Console(width=120))
@@ -106,6 +119,28 @@ def main() -> None:
     report = {"rows": rows, "versions": versions} | findings.as_json()
     _REPORT.write_text(json.dumps(report, indent=2) + "\n")
     print(f"written to {_REPORT}")
+
+
+def _add_selection_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("options of the parts whole_path and jobs; see README.md")
+    group.add_argument("--contenders", nargs="+", metavar="NAME")
+    group.add_argument("--variants", nargs="+", metavar="NAME")
+    group.add_argument("--workloads", nargs="+", choices=list(jobs.WORKLOADS), help="only for jobs")
+    group.add_argument("--rounds", type=int, choices=range(1, 10))
+
+
+def _check_selection(
+    parser: argparse.ArgumentParser, arguments: argparse.Namespace, parts: Collection[str]
+) -> None:
+    for name, part in (("whole_path", whole_path), ("jobs", jobs)):
+        if name not in parts:
+            continue
+        for option, known in (("contenders", part.CONTENDERS), ("variants", part.VARIANTS)):
+            if unknown := set(getattr(arguments, option) or ()) - set(known):
+                parser.error(
+                    f"unknown {option} of {name}: {', '.join(sorted(unknown))}; "
+                    f"expected {', '.join(known)}"
+                )
 
 
 def measure(*, rows: int, rounds: int) -> Findings:

@@ -1,4 +1,4 @@
-"""Unit tests for the delivery check and the chart."""
+"""Unit tests for the delivery checks and the chart."""
 
 from xml.etree import ElementTree as ET
 
@@ -6,6 +6,7 @@ import pytest
 
 from tests.benchmarks.chart import chart
 from tests.benchmarks.databases import BenchError
+from tests.benchmarks.jobs.call_log import CallLog
 from tests.benchmarks.verification import check_delivered
 
 _SENT = [("a", 1), ("b", 1), ("a", 2)]
@@ -23,6 +24,25 @@ def test_aggregates_may_be_delivered_in_any_order():
 def test_a_wrong_delivery_fails_the_benchmark(delivered):
     with pytest.raises(BenchError, match="expected events"):
         check_delivered(delivered, _SENT)
+
+
+@pytest.mark.parametrize(
+    ("calls", "problem"),
+    [
+        ([2, 0, 1], None),
+        ([0, 2], "expected 3 jobs to run once, got 1 missing, 0 repeated"),
+        ([0, 1, 1, 2], "expected 3 jobs to run once, got 0 missing, 1 repeated"),
+    ],
+    ids=["once", "missing", "repeated"],
+)
+def test_every_job_must_run_exactly_once(tmp_path, calls, problem):
+    benchmark_log = CallLog.create(tmp_path / "calls", 3)
+    worker_log = CallLog(tmp_path / "calls")
+
+    for number in calls:
+        worker_log.record_finish(number)
+
+    assert benchmark_log.problem() == problem
 
 
 def test_all_bars_of_the_chart_have_one_scale():

@@ -1,6 +1,5 @@
 """Chooses the passes of the part ``whole_path``, and compares their figures."""
 
-import argparse
 import functools
 import statistics
 import sys
@@ -20,7 +19,7 @@ _OURS = "pragmatic_ddd"
 _MAIN = "postgresql"
 _JOBS = "jobs"
 _PEERS = {"procrastinate": Procrastinate, "pgqueuer": PgQueuer}
-_VARIANTS = {
+VARIANTS = {
     _MAIN: Variant(contenders={_OURS: Durable, **_PEERS, "floor": Floor}),
     _JOBS: Variant(contenders={_OURS: DurableJobs, "procrastinate": UnorderedProcrastinate}),
     "asyncpg": Variant(contenders={_OURS: AsyncDurable}),
@@ -33,6 +32,7 @@ _VARIANTS = {
     ),
     "delay_1ms": Variant(contenders={_OURS: Durable, **_PEERS}, delay_seconds=0.001),
 }
+CONTENDERS = tuple(VARIANTS[_MAIN].contenders)
 _WITH_SEVERAL_ROUNDS = (_MAIN, _JOBS)  # their ratios have targets
 # A peer that such a variant lacks would run exactly as it does in the main variant.
 _COMPARED_WITH_MAIN = (_JOBS, "asyncpg", "rocketmq")
@@ -55,26 +55,18 @@ _Rounds = Mapping[str, list[Readings]]  # by contender
 _RunPass = Callable[..., Readings]  # ``run_pass`` for one variant and its server
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("options of the part whole_path")
-    contenders = list(_VARIANTS[_MAIN].contenders)
-    group.add_argument("--contenders", nargs="+", choices=contenders, default=contenders)
-    group.add_argument("--variants", nargs="+", choices=list(_VARIANTS), default=list(_VARIANTS))
-    group.add_argument(
-        "--rounds",
-        type=int,
-        choices=range(1, 10),
-        help=f"of every variant (default: 3 of {_MAIN} and {_JOBS}, or 2 with --quick, and 1 of "
-        "the others)",
-    )
-
-
 def run(
-    *, quick: bool, contenders: Collection[str], variants: Collection[str], rounds: int | None
+    *,
+    quick: bool,
+    contenders: Collection[str] | None,
+    variants: Collection[str] | None,
+    rounds: int | None,
 ) -> Findings:
+    contenders = contenders or CONTENDERS
+    variants = variants or VARIANTS
     findings = Findings()
     measured: dict[str, _Rounds] = {}
-    for name, variant in _VARIANTS.items():
+    for name, variant in VARIANTS.items():
         selected = [contender for contender in variant.contenders if contender in contenders]
         if name not in variants or not selected:
             continue

@@ -69,7 +69,7 @@ def run_pass(
             url=url,
             aggregates=load.backlog // 2,
             subscribers=load.subscribers,
-            arguments=_rocketmq_arguments(stack) if variant.has_rocketmq else {},
+            arguments=rocketmq_arguments(stack) if variant.has_rocketmq else {},
         )
         return _run_processes(
             variant.contenders[contender],
@@ -80,7 +80,7 @@ def run_pass(
         )
 
 
-def _rocketmq_arguments(stack: ExitStack) -> dict[str, object]:
+def rocketmq_arguments(stack: ExitStack) -> dict[str, object]:
     lane = stack.enter_context(bench_topic("rocketmq"))
     return {
         "broker": broker("rocketmq").url,

@@ -1,0 +1,1 @@
+"""Background jobs with a separate worker: ``make bench-peers PARTS=jobs``."""
