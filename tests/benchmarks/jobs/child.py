@@ -5,7 +5,10 @@ writer then enqueues each request, and a worker starts at the first one.
 """
 
 import importlib
+import os
+import signal
 import sys
+import threading
 import time
 from multiprocessing.connection import Connection
 
@@ -26,7 +29,14 @@ def main() -> None:
 def _work(contender: Contender, parent: Connection) -> None:
     parent.send(None)
     parent.recv()
+    threading.Thread(target=_end_with_parent, args=(parent,), daemon=True).start()
     contender.work()
+
+
+def _end_with_parent(parent: Connection) -> None:
+    """Leave no worker behind if the benchmark is killed."""
+    parent.poll(None)  # it sends nothing more, so this returns when it has ended
+    os.killpg(os.getpid(), signal.SIGKILL)
 
 
 def _write(contender: Contender, parent: Connection) -> None:

@@ -30,7 +30,7 @@ _PEERS = {
     "procrastinate": Entry(module="procrastinate", storage=_WITHOUT_DRIVER),
     "celery": Entry(module="celery", storage=storage.redis),
 }
-_RATIOS = {"per_second": "rate", "cpu_ms_per_1000": "cpu", "wait_ms": "wait"}
+_RATIOS = {"per_second": "rate", "cold_per_second": "cold_rate", "cpu_us": "cpu", "wait_ms": "wait"}
 _ABSOLUTE_FIGURES = ("wait_ms", "memory_mib")
 _TASKS = Handlers(is_async=True, concurrency=50)
 _THREADS = Handlers(is_async=False, concurrency=10)

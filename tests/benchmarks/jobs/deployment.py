@@ -49,8 +49,7 @@ class Child:
         with child_connection:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", *program],  # -P keeps this checkout from coming first
-                # The second variable silences Celery's warning in containers.
-                env=os.environ | {"PYTHONPATH": search_path, "C_FORCE_ROOT": "1"},
+                env=os.environ | {"PYTHONPATH": search_path},
                 pass_fds=[descriptor],
                 process_group=0,  # so that Celery's pool can be killed with it
             )

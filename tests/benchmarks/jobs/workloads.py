@@ -63,16 +63,18 @@ def _drain(entry: Entry, handlers: Handlers, jobs: int) -> Readings:
         deployment.start_worker()
         deployment.wait_until_finished(numbers)
         time.sleep(_ACKNOWLEDGEMENT_SECONDS)
-        cpu_ms = {
-            f"{process}_cpu_ms_per_1000": 1_000_000 * (seconds - cpu_before[process]) / jobs
+        cpu_us = {
+            f"{process}_cpu_us": 1_000_000 * (seconds - cpu_before[process]) / jobs
             for process, seconds in deployment.cpu_seconds().items()
         }
         first_job_at = min(deployment.call_log.started_at)
+        finished_at = max(deployment.call_log.finished_at)
         return {
-            "per_second": jobs / (max(deployment.call_log.finished_at) - first_job_at),
+            "per_second": jobs / (finished_at - first_job_at),
+            "cold_per_second": jobs / (finished_at - worker_started_at),
             "startup_ms": 1000 * (first_job_at - worker_started_at),
-            "cpu_ms_per_1000": sum(cpu_ms.values()),
-            **cpu_ms,
+            "cpu_us": sum(cpu_us.values()),
+            **cpu_us,
             "memory_mib": usage.peak_memory_mib(deployment.worker.pid),
         }
 
