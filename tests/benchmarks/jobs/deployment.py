@@ -49,7 +49,8 @@ class Child:
         with child_connection:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", *program],  # -P keeps this checkout from coming first
-                env=os.environ | {"PYTHONPATH": search_path},
+                # Without cached bytecode, a worker's CPU time and memory include compiling.
+                env=os.environ | {"PYTHONPATH": search_path, "PYTHONDONTWRITEBYTECODE": ""},
                 pass_fds=[descriptor],
                 process_group=0,  # so that Celery's pool can be killed with it
             )
