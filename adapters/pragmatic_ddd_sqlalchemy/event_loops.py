@@ -60,7 +60,8 @@ def call_on(
         RuntimeError: The loop was closed before the coroutine had finished.
         concurrent.futures.CancelledError: The coroutine was cancelled.
     """
-    if can_await() and running_loop() is loop:  # much cheaper, because it wakes no thread
+    # This is much cheaper. But an eager task factory would start the coroutine in this greenlet.
+    if can_await() and running_loop() is loop and loop.get_task_factory() is None:
         return concurrency.await_only(loop.create_task(coroutine))
     try:
         future = asyncio.run_coroutine_threadsafe(coroutine, loop)

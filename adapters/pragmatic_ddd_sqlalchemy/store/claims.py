@@ -93,6 +93,8 @@ class Claimer:
     _expects_rows: bool = attrs.field(default=True, init=False)
     # Whether the last claim may have left due rows behind. Only then does their order matter.
     _has_left_rows: bool = attrs.field(default=False, init=False)
+    # New rows with a head start must not keep expired leases out of batch after batch.
+    _has_passed_expired: bool = attrs.field(default=False, init=False)
 
     def claim_pending(
         self, batch_size: int, lease_seconds: float, confirmed_token: str | None
@@ -253,11 +255,15 @@ class Claimer:
         while True:
             parameters = {"limit": limit, "confirmed": confirmed, **position}
             due = _lock(connection, statement, parameters)
+            if self._has_passed_expired:
+                due.sort(key=_lease_expired, reverse=True)
             rows = _isolate_expired(due)
             cutoff = self._cutoff = batch_cutoff(map(_payload_bytes, rows))
             if cutoff or len(rows) < limit or limit == batch_size:
                 rows = rows[:cutoff]
                 self._has_left_rows = len(due) == limit or len(rows) < len(due)
+                has_expired = any(map(_lease_expired, due))
+                self._has_passed_expired = has_expired and not rows[0].lease_expired
                 return Locked(rows)
             limit = batch_size
 

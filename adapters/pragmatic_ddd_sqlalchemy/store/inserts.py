@@ -7,6 +7,7 @@ import datetime as dt
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import attrs
 import sqlalchemy as sa
@@ -117,6 +118,9 @@ class Inserter:
     location: TableLocation
     largest_record_bytes: int
     head_start: int = 0  # in seconds, for the messages of a small commit
+    _stored_counts: WeakKeyDictionary[sa.RootTransaction, int] = attrs.field(
+        factory=WeakKeyDictionary, init=False, eq=False
+    )
 
     def store(
         self,
@@ -142,7 +146,7 @@ class Inserter:
             if mode is OutboxMode.CDC:
                 inserted = self.dialect.insert_unconfirmed(connection, rows)
             else:
-                head_start = self.head_start if len(messages) < BULK_SIZE else 0
+                head_start = self._head_start_of(connection, len(messages))
                 inserted = self.dialect.insert(connection, rows, reservation, head_start)
             if first := next(iter(inserted.values()), None):
                 self.location.check_default_schema(connection, first.default_schema)
@@ -155,6 +159,13 @@ class Inserter:
             ]
         except KeyError as error:
             raise _dropped(self.table, rows, inserted) from error
+
+    def _head_start_of(self, connection: sa.Connection, count: int) -> int:
+        """Count the whole transaction, because a recorder on a connection inserts row by row."""
+        if self.head_start and (transaction := connection.get_transaction()) is not None:
+            count += self._stored_counts.get(transaction, 0)
+            self._stored_counts[transaction] = count
+        return self.head_start if count < BULK_SIZE else 0
 
 
 def _dropped(

@@ -154,6 +154,7 @@ class Notifier:
     _sender: str = attrs.field(init=False)
     _payloads: set[str] = attrs.field(init=False)  # requested, and not yet being sent
     _is_closing: bool = attrs.field(init=False)
+    _close_by: float = attrs.field(default=0.0, init=False)
     _has_exit_hook: bool = attrs.field(init=False)
     _wake_up: WakeUp = attrs.field(init=False)
     _running: threading.Lock = attrs.field(init=False)  # held for the life of the thread
@@ -209,9 +210,11 @@ class Notifier:
 
     def close(self) -> None:
         """Wait briefly for a requested notification and end the thread. It remains usable."""
+        if not self._is_closing:  # a shutdown calls this several times
+            self._close_by = time.monotonic() + CLOSE_SECONDS
         self._is_closing = True
         self._wake_up.notify()
-        if self._running.acquire(timeout=CLOSE_SECONDS):
+        if self._running.acquire(timeout=max(self._close_by - time.monotonic(), 0.0)):
             self._running.release()
 
     def _reset(self) -> None:

@@ -40,7 +40,7 @@ class SharedCompletions:
         self._store = store
         self._threads = ReusedThreads()
         self._next = _Group()
-        self._is_sharing = False  # whether the thread is at work
+        self._is_sharing = False  # whether the thread is running
         self._lone_commits = 0
         self._burst_until = 0.0
         self._is_closed = False

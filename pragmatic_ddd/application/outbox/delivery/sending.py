@@ -113,7 +113,7 @@ class LaneDelivery:
         """Return a batch in which each aggregate may go to a different thread."""
         if publishes_runs(self.publisher):
             return self._pipelined.batch_of(claimed, stopped)
-        return Batch(claimed, deque(lanes(claimed)), max(1, self._concurrency()), stopped)
+        return Batch(claimed, deque(lanes(claimed)), max(1, self.concurrency()), stopped)
 
     def deliver_batch(self, batch: Batch) -> BatchResults:
         """Send a batch with as many concurrent lanes as the event manager supports.
@@ -172,7 +172,7 @@ class LaneDelivery:
                 )
                 return
 
-    def _concurrency(self) -> int:
+    def concurrency(self) -> int:
         """Return the event manager's ``side_by_side``, or 1 if it raises or is invalid."""
         try:
             value: object = self.publisher.side_by_side

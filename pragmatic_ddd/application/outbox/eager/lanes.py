@@ -243,7 +243,7 @@ class LaneTable:
         return len(self._by_aggregate)
 
     def put(self, stored: StoredMessage, give_up_at: float, bulk_at: float | None = None) -> None:
-        """Add a message to the lane of its aggregate. Pass the time if it belongs to a bulk."""
+        """Add a message to the lane of its aggregate. ``bulk_at`` is the commit time of a bulk."""
         aggregate = stored.message.aggregate
         lane = self._by_aggregate.get(aggregate)
         if lane is None:
@@ -314,10 +314,11 @@ class LaneTable:
         self._claims.clear()
         return dropped
 
-    def leave_behind(self, stored: Sequence[StoredMessage]) -> None:
-        """Remember which lanes block these messages, which were left to the relay."""
+    def leave_behind(self, stored: Sequence[StoredMessage]) -> bool:
+        """Remember which lanes block messages left to the relay. Return whether any lane does."""
         aggregates = (one.message.aggregate for one in stored)
         self._left_behind.update(one for one in aggregates if one in self._by_aggregate)
+        return bool(self._left_behind)
 
     def take_unblocked(self) -> bool:
         """Return whether a lane that blocked the relay has ended since the last call."""

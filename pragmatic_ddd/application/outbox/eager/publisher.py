@@ -13,7 +13,7 @@ Without a broker, the send itself may mark the rows as sent; see ``ports.outbox_
 then continues the lane, and the coordinator is not involved.
 
 In an ``Application``, a bulk goes to the relay of the same process, which sends it in batches. If
-there is none, the lanes of bulks take turns with the others.
+there is none, or it would be slower, the lanes of bulks take turns with the others.
 """
 
 import datetime as dt
@@ -42,7 +42,11 @@ from pragmatic_ddd.application.outbox.delivery.failure_classification import (
     ResultClassifier,
 )
 from pragmatic_ddd.application.outbox.delivery.results import BatchResults, Sender, report_sent
-from pragmatic_ddd.application.outbox.delivery.sending import LaneDelivery
+from pragmatic_ddd.application.outbox.delivery.sending import (
+    LaneDelivery,
+    is_pipelined,
+    publishes_runs,
+)
 from pragmatic_ddd.application.outbox.delivery.slow_sends import MAX_EXTRA_THREADS, log_slow_send
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog, with_limits
 from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane, Lane
@@ -70,6 +74,11 @@ _logger = logging.getLogger(__name__)
 _ZERO = dt.timedelta()
 _JOIN_MARGIN = dt.timedelta(seconds=1)
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=5))
+
+
+# Waits until a relay round that began after the first monotonic time has found nothing to send.
+# It returns false at the second.
+DrainRelay = Callable[[float, float], bool]
 
 
 def _no_relay() -> None: ...
@@ -116,8 +125,10 @@ class EagerOutboxPublisher:
     _worker_count: int = attrs.field(init=False)  # without those that were replaced
     _is_held: bool = attrs.field(default=False, init=False)
     _bulk_size: float = attrs.field(default=math.inf, init=False)
-    _drain_relay: Callable[[float], bool] | None = attrs.field(default=None, init=False)
-    _bulk_give_up_at: float = attrs.field(init=False)  # for the last bulk that went to the relay
+    _drain_relay: DrainRelay | None = attrs.field(default=None, init=False)
+    # When the last bulk went to the relay, and whether a lane was holding back part of it.
+    _bulk_left_at: float = attrs.field(init=False)
+    _is_bulk_blocked: bool = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.config.check_against(self.publisher.longest_call)
@@ -142,17 +153,20 @@ class EagerOutboxPublisher:
         self._starting = threading.Lock()
         self._threads = []
         self._worker_count = 0
-        self._bulk_give_up_at = -math.inf
+        self._bulk_left_at = -math.inf
+        self._is_bulk_blocked = False
 
-    def _separate_bulks(self, drain_relay: Callable[[float], bool] | None) -> None:
+    def _separate_bulks(self, drain_relay: DrainRelay | None) -> None:
         """Keep bulks from delaying other commits. ``Application`` calls this.
 
         Args:
-            drain_relay: If this process runs a relay, waits up to the given seconds until that has
-                nothing left to send, and returns whether it has.
+            drain_relay: Waits for the relay of this process, if it runs one.
         """
         self._bulk_size = BULK_SIZE
-        self._drain_relay = drain_relay
+        # With a custom event manager, the relay may send one message at a time.
+        sends_batches = is_pipelined(self.publisher) or publishes_runs(self.publisher)
+        if sends_batches or self._delivery.concurrency() >= self.pool.workers:
+            self._drain_relay = drain_relay
 
     def reserve(self, count: int) -> Reservation | None:
         """Reserve queue capacity for events that are about to be inserted.
@@ -191,12 +205,7 @@ class EagerOutboxPublisher:
         """Wait until no messages are queued or in flight. Return ``False`` on timeout."""
         check_type("timeout", timeout, dt.timedelta)
         end = time.monotonic() + timeout.total_seconds()
-        if not self._queue.wait_until_idle(timeout.total_seconds()):
-            return False
-        # A script that exits after its commit expects a bulk to be sent like any other message.
-        if self._drain_relay is None or self.monotonic() > self._bulk_give_up_at:
-            return True
-        return self._drain_relay(end - time.monotonic())
+        return self._queue.wait_until_idle(timeout.total_seconds()) and self._wait_for_bulks(end)
 
     def shutdown(self) -> bool:
         """Send queued messages for up to ``pool.shutdown_timeout``, release the rest and stop.
@@ -239,6 +248,17 @@ class EagerOutboxPublisher:
     def _end_of_grace(self) -> float:
         return self.monotonic() + self.config.grace.total_seconds()
 
+    def _wait_for_bulks(self, deadline: float) -> bool:
+        """A script that exits after its commit expects a bulk to be sent like any other message."""
+        now = time.monotonic()
+        is_recent = now - self._bulk_left_at < self.config.grace.total_seconds()
+        if self._drain_relay is None or not is_recent:
+            return True
+        if not self._is_bulk_blocked:
+            return self._drain_relay(self._bulk_left_at, deadline)
+        self._leave_to_relay(0)  # the lanes have ended, so only a new round can find the rest
+        return self._drain_relay(now, deadline)
+
     def _is_for_relay(self, count: int) -> bool:
         return count >= self._bulk_size and self._drain_relay is not None
 
@@ -252,8 +272,8 @@ class EagerOutboxPublisher:
             self._leave_to_relay(len(stored))
             return
         if token is None and self._is_for_relay(len(stored)):
-            self._bulk_give_up_at = self._end_of_grace()
-            self._queue.leave_behind(stored)
+            self._is_bulk_blocked = self._queue.leave_behind(stored)
+            self._bulk_left_at = time.monotonic()
             self._leave_to_relay(0)  # the metric would report an overload
             return
         is_bulk = len(stored) >= self._bulk_size

@@ -116,10 +116,10 @@ class EagerQueue:
                 self._lanes.put(message, give_up_at, bulk_at)
             return True
 
-    def leave_behind(self, stored: Sequence[StoredMessage]) -> None:
-        """Record messages left to the relay, which cannot claim them until their lanes end."""
+    def leave_behind(self, stored: Sequence[StoredMessage]) -> bool:
+        """Record messages left to the relay. Return whether it must wait for any lane to end."""
         with self._lock:
-            self._lanes.leave_behind(stored)
+            return self._lanes.leave_behind(stored)
 
     def take_unblocked(self) -> bool:
         """Return whether a lane that blocked the relay has ended since the last call."""

@@ -235,12 +235,13 @@ class OutboxRelay:
         self._pace.poll_interval.is_adaptive = True
         self._pace.poll_interval.is_postponed = unless
 
-    def _wait_until_drained(self, seconds: float) -> bool:
-        """Wait for a new round that finds nothing to send. Return ``False`` if there is none."""
-        began_at = time.monotonic()
-        self.wake()
-        while self._drained_at < began_at:
-            if self._stopping or time.monotonic() > began_at + seconds:
+    def _wait_until_drained(self, since: float, deadline: float) -> bool:
+        """Wait for a round that begins at ``since`` or later, and finds nothing to send.
+
+        Both times are monotonic. Return ``False`` at the deadline, or if the relay stops.
+        """
+        while self._drained_at < since:
+            if self._stopping or time.monotonic() > deadline:
                 return False
             time.sleep(_DRAIN_POLL_SECONDS)
         return True

@@ -7,6 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox.config import BULK_SIZE
+from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
@@ -27,6 +28,7 @@ from tests.waiting import eventually
 
 LEASE = dt.timedelta(minutes=1)
 HEAD_START = dt.timedelta(seconds=head_start.HEAD_START_SECONDS)
+_UNSENT = "SELECT id FROM outbox_message WHERE status <> 'SENT'"
 _UNCLAIMED = "SELECT id FROM outbox_message WHERE claim_token IS NULL"
 
 
@@ -64,6 +66,10 @@ def aggregates_of(claimed):
     return [message.message.aggregate_id for message in claimed]
 
 
+def eager_of(app):
+    return app.outbox.eager.senders.eager
+
+
 def age(app, by):
     """Move all rows into the past."""
     table = app.store.table
@@ -86,6 +92,18 @@ def test_small_commits_pass_the_bulks_around_them_and_stay_oldest_first(writer):
     sent = aggregates_of(send_all(writer.store))
 
     assert sent == ["reset", *largest_small, "code", *bulk("early"), *bulk("late")]
+
+
+def test_events_that_one_transaction_records_on_a_connection_add_up_to_a_bulk(writer):
+    aggregates = bulk("order", 2 * BULK_SIZE)
+    with writer.engine.connect() as connection:
+        for transaction in (aggregates, ["reset"]):
+            for aggregate in transaction:
+                event = Step(aggregate_id=aggregate, label=aggregate)
+                writer.outbox.recorder(connection).record("order", aggregate, event)
+            connection.commit()
+
+    assert aggregates_of(send_all(writer.store)).index("reset") <= BULK_SIZE
 
 
 @on_every_database
@@ -154,7 +172,10 @@ def test_a_row_that_is_due_again_keeps_its_place_among_small_commits(writer, giv
 
 
 @on_every_database
-def test_new_commits_do_not_starve_an_expired_lease_in_batches_that_have_room(writer):
+@pytest.mark.parametrize("is_wired_by_hand", [False, True])
+def test_new_commits_do_not_starve_an_expired_lease(writer, is_wired_by_hand):
+    by_hand = SqlAlchemyOutboxStore(writer.engine, writer.store.table)
+    relay_store = by_hand if is_wired_by_hand else writer.store
     commit(writer, "first")
     (claimed,) = writer.store.claim_pending(batch_size=100, lease=LEASE)
     let_lease_expire(writer, claimed)
@@ -162,7 +183,7 @@ def test_new_commits_do_not_starve_an_expired_lease_in_batches_that_have_room(wr
     sent = []
     for aggregate in ("second", "third"):
         commit(writer, aggregate)
-        sent += aggregates_of(send(writer.store, batch_size=100))
+        sent += aggregates_of(send(relay_store, batch_size=100))
 
     assert "first" in sent
 
@@ -200,9 +221,42 @@ def test_the_relay_sends_a_bulk_in_batches_before_the_shutdown_ends(new_engine, 
 
     with app:
         commit(app, *bulk("order", 200))
+        assert not eager_of(app)._threads
 
     claims = "SELECT status, count(*) FROM outbox_message GROUP BY status, claim_token"
     assert rows(database, claims) == [("SENT", 50)] * 4
+
+
+def test_the_shutdown_waits_for_the_part_of_a_bulk_that_an_earlier_commit_holds_back(
+    new_engine, database
+):
+    may_finish = threading.Event()
+    app = an_app(new_engine(), {"outbox.poll-interval": "1h"}, durable=False)
+
+    @app.subscriber("ship")
+    def ship(event: Step) -> None:
+        assert event.label != "shared" or may_finish.wait(PATIENCE.total_seconds())
+
+    with app:
+        commit(app, "shared")
+        commit(app, "shared", *bulk("order"))
+        eventually(lambda: len(rows(database, _UNSENT)) == 2)
+        may_finish.set()
+
+    assert not rows(database, _UNSENT)
+
+
+def test_once_a_bulk_is_sent_the_shutdown_does_not_wait_for_the_relay(new_engine, monkeypatch):
+    app = an_app(new_engine(), {"outbox.poll-interval": "1h"})
+    app.subscriber("ship", event_type=Step)(lambda _: None)
+
+    with app:
+        eager = eager_of(app)
+        commit(app, *bulk("order"))
+        assert eager.wait_until_idle(PATIENCE)
+        monkeypatch.setattr(RelayRounds, "next", lambda _: RelayRound(claimed=1))  # a backlog
+
+        assert eager.wait_until_idle(dt.timedelta())
 
 
 class HeldBroker:
@@ -235,3 +289,14 @@ def test_without_a_relay_a_small_commit_takes_turns_with_a_bulk(new_engine):
 
     assert len(broker.sent) == 101
     assert broker.sent.index("reset") <= 2
+
+
+def test_a_bulk_keeps_the_eager_workers_if_the_relay_would_send_one_event_at_a_time(new_engine):
+    broker = HeldBroker()
+    broker.may_send.set()
+
+    with an_app(new_engine(), event_manager=broker.wrap, durable=False) as app:
+        commit(app, *bulk("order"))
+
+        assert eager_of(app)._threads
+        eventually(lambda: len(broker.sent) == BULK_SIZE)

@@ -23,7 +23,17 @@ _BATCH = 2
 _BACKLOG = 100
 _MAX_ROWS_READ = 30
 _MAX_SQLITE_STEPS = 600  # a scan takes at least three for each row
-_BY_ID = ("lock_ids", "unclaimed", "park", "reset_due", "replay", "skip", "wake", "delete")
+_BY_ID = (
+    "give_head_start",
+    "lock_ids",
+    "unclaimed",
+    "park",
+    "reset_due",
+    "replay",
+    "skip",
+    "wake",
+    "delete",
+)
 _PARAMETERS = {
     "limit": 100,
     "horizon": 3600.0,
