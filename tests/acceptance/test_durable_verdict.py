@@ -4,7 +4,13 @@ import json
 
 import pytest
 
-from tests.acceptance.faults.durable.verdict import VIOLATIONS, Call, Entry, judge
+from tests.acceptance.faults.durable.verdict import (
+    VIOLATIONS,
+    Call,
+    Entry,
+    judge,
+    judge_calls_without_session,
+)
 from tests.acceptance.faults.rules import broken_rules
 from tests.script import run_program
 
@@ -36,6 +42,29 @@ def test_a_violation_is_counted_and_fails_the_report(calls, age, overdue, violat
     assert figures == {name: int(name == violation) for name in VIOLATIONS}
     expected = [f"durable.{violation} is 1, not 0"] if violation else []
     assert broken_rules({"durable": figures}) == expected
+
+
+def _calls(*calls):
+    return [(what, call) for call in calls for what in ("start", "end")]
+
+
+@pytest.mark.parametrize(
+    ("notes", "violation"),
+    [
+        ([("start", FIRST), ("failure", FIRST), *_calls(FIRST, FIRST, SECOND)], None),
+        ([*_calls(FIRST), ("start", SECOND)], "lost"),
+        (_calls(SECOND, FIRST), "overtaken"),
+        (_calls(FIRST, SECOND, OTHER), "phantoms"),
+        ([*_calls(FIRST), ("start", SECOND), *_calls(FIRST), ("end", SECOND)], "late_repeats"),
+        ([("start", FIRST), *_calls(FIRST, SECOND, SECOND)], "excess_repeats"),
+    ],
+)
+def test_a_violation_by_a_handler_without_a_session_is_counted(notes, violation) -> None:
+    counts = judge_calls_without_session(notes, expected={FIRST, SECOND}, allowed_repeats=1)
+
+    assert {name: count for name, count in counts.items() if count} == (
+        {violation: 1} if violation else {}
+    )
 
 
 @pytest.mark.slow

@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.acceptance.faults.replicas.verdict import Entry, judge
+from tests.acceptance.faults.durable.verdict import Call
+from tests.acceptance.faults.replicas.verdict import Entry, judge, with_bulks
 from tests.acceptance.faults.rules import broken_rules
 
 _FIRST = Entry("first", order_id=1, step=1, raised_at=10.0, handled_at=10.5)
@@ -32,3 +33,20 @@ def test_a_violation_breaks_its_rule(journal, confirmed, stored, violation) -> N
     figures = judge(journal, confirmed=confirmed, stored=stored)
 
     assert broken_rules(figures) == [f"{violation} is 1, not 0"]
+
+
+@pytest.mark.parametrize(
+    ("steps", "broken"),
+    [
+        ([1, 1, 2], []),
+        ([1], ["lost is 1, not 0"]),
+        ([2, 1], ["overtaken is 1, not 0"]),
+        ([1, 2, 3], ["phantoms is 1, not 0"]),
+    ],
+)
+def test_the_jobs_of_a_bulk_may_only_be_repeated(steps, broken) -> None:
+    jobs = {Call("newsletters", 1, 1), Call("newsletters", 1, 2)}
+    ended = [Call("newsletters", 1, step) for step in steps]
+    figures = judge([_FIRST, _SECOND], confirmed=_BOTH, stored=_BOTH)
+
+    assert broken_rules(with_bulks(figures, ended=ended, confirmed=jobs, stored=jobs)) == broken

@@ -1,20 +1,26 @@
 """The scenario in which release 0.5.0 and the current code share the tables."""
 
+import contextlib
 import functools
 import itertools
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
+from types import ModuleType
+from typing import Any
 
 from tests.acceptance.faults.children import Child
 from tests.acceptance.faults.durable import traced_worker
 from tests.acceptance.faults.durable.run import Run
 from tests.acceptance.faults.durable.traced_worker import run_traced, traced_events
 from tests.acceptance.faults.durable.worker import Worker
+from tests.acceptance.faults.neighbours import trace
 from tests.script import ROOT
 
 _OLD = "0.5.0"
@@ -27,11 +33,10 @@ _LIVE_EVENTS = 8  # that each release must handle before a kill
 
 def mixed_releases(run: Run) -> None:
     """Each release takes over the other's backlog; then they run together, and each is killed."""
-    with tempfile.TemporaryDirectory() as folder:
-        export = Path(folder)
-        _export_old_release(export)
+    fields = fields_of(run.worker)
+    with old_release() as export:
         programs = {
-            _OLD: functools.partial(_exec_old_worker, run.worker, export),
+            _OLD: functools.partial(exec_old_worker, traced_worker, export, run.folder, fields),
             _CURRENT: functools.partial(run_traced, run.worker, _CURRENT),
         }
         workers = {_OLD: run.start_program(programs[_OLD])}
@@ -44,7 +49,7 @@ def mixed_releases(run: Run) -> None:
         for victim in _RELEASES:
             _write_until_both_handle(run)
             run.write(_BACKLOG_STEPS)
-            _kill(run, workers[victim])
+            kill(run, workers[victim])
             workers[victim] = run.start_program(programs[victim])
         run.start_program(programs[_CURRENT])
         run.write(_BACKLOG_STEPS)
@@ -58,10 +63,10 @@ def _kill_with_backlog(run: Run, worker: Child) -> None:
     with run.holding("before_single", steps=_BACKLOG_STEPS):
         # The other subscribers finish, which shows that the whole backlog is stored.
         run.drain(absent=("single", "dependent", "follow_up"))
-        _kill(run, worker)
+        kill(run, worker)
 
 
-def _kill(run: Run, worker: Child) -> None:
+def kill(run: Run, worker: Child) -> None:
     worker.send(signal.SIGKILL)
     if (status := worker.wait(run.patience)) != -signal.SIGKILL:
         raise RuntimeError(f"expected a running worker, got the exit code {status}")
@@ -91,8 +96,9 @@ def _check_participation(run: Run) -> None:
             run.problems.append(summary)
 
 
-def _export_old_release(export: Path) -> None:
-    """Include its tests, because their worker has the failpoints that fit its code."""
+@contextlib.contextmanager
+def old_release() -> Iterator[Path]:
+    """Export it with its tests, because their worker has the failpoints that fit its code."""
     archive = subprocess.run(
         ["git", "archive", _OLD_COMMIT, "pragmatic_ddd", "adapters", "tests"],
         cwd=ROOT,
@@ -104,11 +110,19 @@ def _export_old_release(export: Path) -> None:
             f"this scenario needs commit {_OLD_COMMIT} (release {_OLD}) from the git history; use "
             f"a full clone or run 'git fetch --unshallow' ({archive.stderr.decode().strip()})"
         )
-    subprocess.run(["tar", "-x", "-C", export], input=archive.stdout, check=True)
+    with tempfile.TemporaryDirectory() as folder:
+        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        missing_module = Path(folder, Path(trace.__file__).relative_to(ROOT))
+        missing_module.parent.mkdir()
+        shutil.copy(trace.__file__, missing_module)
+        yield Path(folder)
 
 
-def _exec_old_worker(worker: Worker, export: Path) -> None:
+def fields_of(worker: Worker) -> dict[str, Any]:
     names = ("database_url", "broker", "topic", "is_async", "roles")
-    fields = json.dumps({name: getattr(worker, name) for name in names})
-    command = [sys.executable, "-P", traced_worker.__file__, _OLD, export, worker.folder, fields]
+    return {name: getattr(worker, name) for name in names}
+
+
+def exec_old_worker(script: ModuleType, export: Path, folder: Path, fields: dict[str, Any]) -> None:
+    command = [sys.executable, "-P", script.__file__, _OLD, export, folder, json.dumps(fields)]
     os.execve(sys.executable, command, os.environ | {"PYTHONPATH": f"{export}:{export}/adapters"})

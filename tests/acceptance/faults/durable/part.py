@@ -59,12 +59,14 @@ RunCase = Callable[[Case, Path], dict[str, Any]]
 
 
 def fault_cases(*, quick: bool) -> list[Case]:
-    """Return every combination or, if ``quick``, two or three for each scenario."""
+    """Return every combination or, if ``quick``, two to four for each scenario."""
     cases: list[Case] = []
     for number, scenario in enumerate(SCENARIOS):
         # Without a broker, the suspended process would also be the relay; see ``stale_owner``.
         brokers = ["redis"] if scenario.startswith("suspend") else ["redis", LOCAL]
-        if quick:
+        if scenario == "bulks":  # only without a broker does a worker have a relay
+            chosen = list(itertools.product(("postgresql", "mariadb"), STYLES, [LOCAL]))
+        elif quick:
             chosen = [
                 (DATABASES[(number + turn) % 3], STYLES[(number + turn) % 2], brokers[-turn])
                 for turn in (0, 1)

@@ -19,7 +19,7 @@ from tests.acceptance.faults.durable.supervisor import Supervisor
 from tests.acceptance.faults.durable.verdict import Call, Entry, judge
 from tests.acceptance.faults.durable.worker import ADDED, FAILING, Worker
 
-_ORDERS = 4
+ORDERS = 4
 _DOWNSTREAM = {"single": ("dependent", "follow_up")}
 
 
@@ -44,7 +44,7 @@ class Run(Supervisor):
         )
         shop.Base.metadata.create_all(self.engine)
         with self._app.session() as session, session.begin():
-            for number in range(_ORDERS):
+            for number in range(ORDERS):
                 session.add_all([shop.Order(id=number), shop.Invoice(id=number)])
 
     def start(self, **changes: Any) -> Child:  # noqa: ANN401  # fields of Worker

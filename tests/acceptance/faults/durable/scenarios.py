@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 
 from pragmatic_ddd.errors import SubscriptionError
 from tests.acceptance.brokers.catalogue import broker
+from tests.acceptance.faults.durable.bulks import bulks
 from tests.acceptance.faults.durable.mixed_releases import mixed_releases
 from tests.acceptance.faults.durable.run import Run
 from tests.acceptance.faults.durable.shop import TABLES
@@ -159,4 +160,5 @@ SCENARIOS: dict[str, Callable[[Run], None]] = {
     "rebalance": _rebalance,
     **{f"kill_{point}": functools.partial(_kill, point) for point in _KILL_POINTS},
     "mixed_releases": mixed_releases,
+    "bulks": bulks,
 }

@@ -55,3 +55,38 @@ def judge(
         "too_early": too_early,
         "phantoms": len(applied.difference(expected, optional)),
     }
+
+
+def judge_calls_without_session(
+    notes: Sequence[tuple[str, Call]], *, expected: set[Call], allowed_repeats: int
+) -> dict[str, int]:
+    """Count each kind of violation by a handler whose calls a crash may repeat.
+
+    Args:
+        notes: The ``start`` of each call, and its ``failure`` or ``end``, in order.
+        expected: The calls that must end.
+        allowed_repeats: How many calls may be repeated, apart from the retries of failures.
+    """
+    started: set[Call] = set()
+    latest_steps: dict[int, int] = {}
+    repeats = 0
+    late_repeats = 0
+    for what, call in notes:
+        if what == "failure":
+            repeats -= 1
+        elif what == "start":
+            latest_step = latest_steps.get(call.order, call.step)
+            repeats += call in started
+            late_repeats += call in started and call.step < latest_step
+            latest_steps[call.order] = max(call.step, latest_step)
+            started.add(call)
+    first_ends = dict.fromkeys(call for what, call in notes if what == "end")
+    entries = [Entry(call, age=0) for call in first_ends]
+    counts = judge(entries, expected=expected, optional=set(), overdue=set())
+    return {
+        "lost": counts["lost"],
+        "overtaken": counts["overtaken"],
+        "phantoms": counts["phantoms"],
+        "late_repeats": late_repeats,
+        "excess_repeats": max(0, repeats - allowed_repeats),
+    }

@@ -5,10 +5,14 @@ import functools
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from tests.acceptance.faults.durable.verdict import Call
+from tests.acceptance.faults.neighbours.trace import Trace
 from tests.acceptance.faults.replicas.local_service import (
+    BULK_TRACE,
     CUT_OFF_DONE,
     CUT_OFF_REQUESTED,
     EXPECTED,
+    EXPECTED_IN_BULKS,
     ORDERS,
     STOP_DONE,
     STOP_REQUESTED,
@@ -16,8 +20,9 @@ from tests.acceptance.faults.replicas.local_service import (
 )
 from tests.acceptance.faults.replicas.run import Run
 from tests.acceptance.faults.replicas.service import Base, Order
+from tests.acceptance.faults.replicas.verdict import with_bulks
 
-_EVENTS = 480  # including jobs and timers
+_EVENTS = 480  # including jobs and timers, but not bulks
 
 
 class LocalRun(Run):
@@ -48,6 +53,15 @@ class LocalRun(Run):
     def _stop_writing(self) -> None:
         (self.folder / STOP_REQUESTED).touch()
         self.wait((self.folder / STOP_DONE).exists, "the writer's last commit")
+
+    def _judge(self) -> dict[str, float]:
+        trace = Trace(self.folder / BULK_TRACE)
+        return with_bulks(
+            super()._judge(),
+            ended=[note.call for note in trace.read("end")],
+            confirmed={note.call for note in trace.read("confirmed")},
+            stored={Call("newsletters", *row) for row in self.rows(sa.select(EXPECTED_IN_BULKS))},
+        )
 
     def _stored(self) -> set[str]:
         return {label for (label,) in self.rows(sa.select(EXPECTED.c.label))}

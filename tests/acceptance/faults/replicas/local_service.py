@@ -1,4 +1,4 @@
-"""The service without a broker. Each of its commits has an event, a job and a timer."""
+"""The service without a broker. A small commit has an event, a job and a timer, and a bulk jobs."""
 
 import datetime as dt
 import itertools
@@ -18,7 +18,9 @@ from sqlalchemy import orm
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_app import Application, Job, enqueue
+from tests.acceptance.faults.durable.verdict import Call
 from tests.acceptance.faults.durable.worker import run_until_stopped
+from tests.acceptance.faults.neighbours.trace import Trace
 from tests.acceptance.faults.replicas.service import JOURNAL, Base, Order
 
 ORDERS = range(10)
@@ -28,12 +30,24 @@ CUT_OFF_REQUESTED = "cut-off-requested"
 CUT_OFF_DONE = "cut-off-done"
 STOP_REQUESTED = "stop-requested"
 STOP_DONE = "stop-done"
+# Lists the jobs of successful bulks, and the finished calls of their handler.
+BULK_TRACE = "bulks.jsonl"
 
 _COMMIT_INTERVAL_SECONDS = 0.2
 _TIMER_DELAY = dt.timedelta(seconds=1)
+_COMMITS_PER_BULK = 20
+_BULK_KEYS = 8
+_BULK_STEPS = 3
+_NEWSLETTER_SECONDS = 0.05  # so that the last bulk's calls end after the cut-off
 
 # Not the outbox, where a lost timer would leave no trace.
 EXPECTED = sa.Table("expected", Base.metadata, sa.Column("label", sa.String(200), primary_key=True))
+EXPECTED_IN_BULKS = sa.Table(
+    "expected_in_bulks",
+    Base.metadata,
+    sa.Column("number", sa.Integer, nullable=False),
+    sa.Column("step", sa.Integer, nullable=False),
+)
 
 
 # A label identifies each of these, because a timer's event gets a new id.
@@ -52,6 +66,12 @@ class SendReceipt(Job, name="replicas.send_receipt"):
 class ReminderDue(DomainEvent, name="replicas.reminder_due"):
     label: str
     raised_at: float
+
+
+class SendNewsletter(Job, name="replicas.send_newsletter"):
+    """It shares no queue with a small commit, which a bulk would keep from the eager publisher."""
+
+    step: int
 
 
 @attrs.frozen(kw_only=True)
@@ -78,32 +98,47 @@ class LocalService:
         signal.signal(signal.SIGTERM, lambda *_: is_stopping.set())
         app = self._application(roles)
         order_ids = itertools.cycle(ORDERS)
+        turns = itertools.count(1)
         with app, confirmed.open("a", buffering=1) as file:
             while not is_stopping.wait(_COMMIT_INTERVAL_SECONDS):
                 if (self.folder / STOP_REQUESTED).exists():
                     (self.folder / STOP_DONE).touch()
                     continue
+                turn = next(turns)
+                is_cutting_off = (self.folder / CUT_OFF_REQUESTED).exists()
                 try:
+                    if is_cutting_off or turn % _COMMITS_PER_BULK == 0:
+                        self._commit_bulk(app, first_step=turn * _BULK_STEPS)
                     with app.session() as session, session.begin():
-                        sa.event.listen(session, "after_commit", self._cut_off_if_requested)
+                        if is_cutting_off:
+                            sa.event.listen(session, "after_commit", self._cut_off)
                         labels = _pay(session, next(order_ids))
                 except (sa.exc.OperationalError, InfrastructureError) as error:
                     print("a commit failed, or its outcome is unknown:", repr(error), flush=True)
                 else:
                     file.writelines(f"{label}\n" for label in labels)
 
-    def _cut_off_if_requested(self, _session: orm.Session) -> None:
+    def _commit_bulk(self, app: Application[Any], first_step: int) -> None:
+        steps = range(first_step, first_step + _BULK_STEPS)
+        rows = [{"number": number, "step": step} for step in steps for number in range(_BULK_KEYS)]
+        with app.session() as session, session.begin():
+            for row in rows:
+                enqueue(session, SendNewsletter(aggregate_id=row["number"], step=row["step"]))
+            session.execute(EXPECTED_IN_BULKS.insert(), rows)
+        trace = Trace(self.folder / BULK_TRACE)
+        for row in rows:
+            trace.write("confirmed", Call("newsletters", row["number"], row["step"]))
+
+    def _cut_off(self, _session: orm.Session) -> None:
         """Lose the replica at the worst moment: it has the events, but not their deliveries."""
-        request = self.folder / CUT_OFF_REQUESTED
-        if request.exists():
-            self.cut_off()
-            request.rename(self.folder / CUT_OFF_DONE)
+        self.cut_off()
+        (self.folder / CUT_OFF_REQUESTED).rename(self.folder / CUT_OFF_DONE)
 
     def _application(self, roles: str) -> Application[Any]:
         app = Application(
             sa.create_engine(self.database_url),
             metadata=Base.metadata,
-            events=[Paid, SendReceipt, ReminderDue],
+            events=[Paid, SendReceipt, ReminderDue, SendNewsletter],
             durable=True,
             roles=roles,
         )
@@ -119,6 +154,12 @@ class LocalService:
         @app.subscriber("reminders")
         def remind(event: ReminderDue, session: orm.Session) -> None:
             _append(session, event, step=0)  # a locked timer may fire after a later one
+
+        @app.subscriber("newsletters", concurrency=4)
+        def send_newsletter(job: SendNewsletter) -> None:
+            time.sleep(_NEWSLETTER_SECONDS)
+            call = Call("newsletters", int(job.aggregate_id), job.step)
+            Trace(self.folder / BULK_TRACE).write("end", call)
 
         return app
 

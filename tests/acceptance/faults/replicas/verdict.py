@@ -4,6 +4,7 @@ import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from tests.acceptance.faults.durable.verdict import Call
 from tests.acceptance.tally import Arrival, tally
 
 VIOLATIONS = ("lost", "applied_twice", "overtaken", "phantoms")
@@ -55,3 +56,16 @@ def judge(journal: Sequence[Entry], *, confirmed: set[str], stored: set[str]) ->
         "longest_pause_s": round(max(pauses, default=0), 1),
         "longest_delay_s": round(max(delays, default=0), 1),
     }
+
+
+def with_bulks(
+    figures: dict[str, float], *, ended: Sequence[Call], confirmed: set[Call], stored: set[Call]
+) -> dict[str, float]:
+    """Add the violations among the jobs of bulks. Their handler has no session, and may repeat."""
+    bulks = judge(
+        [Entry(str(call), call.order, call.step, raised_at=0, handled_at=0) for call in ended],
+        confirmed=set(map(str, confirmed)),
+        stored=set(map(str, stored)),
+    )
+    sums = {name: figures[name] + bulks[name] for name in ("lost", "overtaken", "phantoms")}
+    return figures | sums | {"bulk_jobs": bulks["events"], "repeated": bulks["applied_twice"]}
