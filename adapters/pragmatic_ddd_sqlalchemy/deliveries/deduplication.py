@@ -6,6 +6,7 @@ and aggregate, so that its duplicates are dropped too.
 """
 
 import enum
+import functools
 import logging
 import uuid
 from collections import defaultdict
@@ -181,7 +182,11 @@ def _with_dependencies(subscribers: set[str], registrations: Sequence[Registrati
 
 
 def _derived_id(message: OutboxMessage, event_name: str) -> str:
-    identity = f"{message.message_id}\0{event_name}\0{message.aggregate_id}"
+    return _id_for(f"{message.message_id}\0{event_name}\0{message.aggregate_id}")
+
+
+@functools.lru_cache(maxsize=1024)  # storing a batch needs each id twice
+def _id_for(identity: str) -> str:
     return str(uuid.uuid5(_DERIVED_ID_NAMESPACE, identity))
 
 

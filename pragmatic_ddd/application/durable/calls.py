@@ -152,7 +152,7 @@ class HandlerCall:
         """Raise if the call is interrupted, or has timed out unnoticed on a blocked event loop."""
         if self.interruption is not None:
             raise ClaimLostError(f"this call can no longer use its session: {self.interruption}")
-        if not self.has_ended and self.remaining_seconds() <= 0:
+        if self.timeout is not None and not self.has_ended and self.remaining_seconds() <= 0:
             raise self.timeout_error()
 
     def enter_handler(self) -> None:
