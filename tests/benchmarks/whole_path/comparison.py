@@ -24,8 +24,8 @@ VARIANTS = {
     _JOBS: Variant(contenders={_OURS: DurableJobs, "procrastinate": UnorderedProcrastinate}),
     "asyncpg": Variant(contenders={_OURS: AsyncDurable}),
     "rocketmq": Variant(contenders={_OURS: Durable}, has_rocketmq=True),
-    "mariadb": Variant(contenders={_OURS: Durable}, database="mariadb"),
-    "mysql": Variant(contenders={_OURS: Durable}, database="mysql"),
+    "mariadb": Variant(contenders={_OURS: Durable, "floor": Floor}, database="mariadb"),
+    "mysql": Variant(contenders={_OURS: Durable, "floor": Floor}, database="mysql"),
     "worker": Variant(contenders={_OURS: Durable, **_PEERS}, has_separate_worker=True),
     "worker_mariadb": Variant(
         contenders={_OURS: Durable}, database="mariadb", has_separate_worker=True
