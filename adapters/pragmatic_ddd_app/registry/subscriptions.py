@@ -385,13 +385,13 @@ class Subscriptions:
 
     def _check_topics(self, new: Subscription, related: Sequence[Subscription]) -> None:
         """Reject what looks like a filter: an event reaches its subscribers from any topic."""
-        for one in related:
-            if not (new.topics and one.topics) or set(new.topics) == set(one.topics):
+        for other in related:
+            if not (new.topics and other.topics) or set(new.topics) == set(other.topics):
                 continue
-            if shared := [event for event in new.event_types if event in one.event_types]:
-                both = sorted({*new.topics, *one.topics})
+            if shared := [event for event in new.event_types if event in other.event_types]:
+                both = sorted({*new.topics, *other.topics})
                 raise SubscriptionError(
-                    f"subscriber {new.name!r}: {one.name!r} takes {shared[0].event_type} from "
+                    f"subscriber {new.name!r}: {other.name!r} takes {shared[0].event_type} from "
                     f"another topic, and each would receive it from both: pass topic={both} to "
                     "each, and compare MessageContext.topic if it matters"
                 )
