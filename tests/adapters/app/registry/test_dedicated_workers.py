@@ -8,7 +8,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Router
-from pragmatic_ddd_cli import commands, main
+from pragmatic_ddd_cli import main, run
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -132,8 +132,8 @@ def test_a_selection_needs_durable_subscribers(new_engine):
 )
 def test_the_run_command_checks_its_selection(new_engine, monkeypatch, capsys, options, message):
     app = an_app(new_engine(), routers=billing([]))
-    monkeypatch.setattr(commands, "call_factory", lambda _: app)
-    monkeypatch.setattr(commands, "set_up_logging", lambda _: None)
+    monkeypatch.setattr(run, "call_factory", lambda _: app)
+    monkeypatch.setattr(run, "set_up_logging", lambda _: None)
     assert main(["run", "--app", "billing:app", *options.split()]) == 2
     assert message in capsys.readouterr().err
 

@@ -1,0 +1,150 @@
+"""The ``replay`` and ``skip`` commands."""
+
+import functools
+from typing import Annotated
+
+import typer
+
+from pragmatic_ddd.application.arguments import check_non_blank
+from pragmatic_ddd_cli import (
+    known_names,
+    options,
+)
+from pragmatic_ddd_cli.changes import BulkChange
+from pragmatic_ddd_cli.targets import (
+    opened,
+)
+from pragmatic_ddd_cli.terminal import (
+    USAGE_ERROR,
+    CommandError,
+    login_name,
+    print_remark,
+)
+from pragmatic_ddd_sqlalchemy.operations import (
+    DeliveryOperations,
+)
+
+
+def replay(
+    message_ids: options.MessageIds = None,
+    *,
+    subscriber: options.Subscriber = None,
+    group: options.Group = None,
+    select_all: options.All = False,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    error: options.Error = None,
+    since: options.Since = None,
+    until: options.Until = None,
+    retrying: Annotated[
+        bool, typer.Option("--retrying", help="With --subscriber, also make retries due now.")
+    ] = False,
+    out_of_order: Annotated[
+        bool,
+        typer.Option(
+            "--out-of-order", help="Also replay skipped messages, whose successors may be sent."
+        ),
+    ] = False,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> int:
+    """Requeue FAILED messages, by id or by filter."""
+    if out_of_order and subscriber is not None:
+        problem = "--out-of-order applies only to the outbox: a subscriber's skip is permanent"
+        raise CommandError(problem, USAGE_ERROR)
+    if retrying and subscriber is None:
+        raise CommandError("--retrying needs --subscriber NAME", USAGE_ERROR)
+    change = BulkChange("replay", "replayed", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    with opened(app, database, table) as target:
+        operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
+        where = options.filter_of(operations.database_time, keys, since, until)
+        source = target.messages(subscriber, group)
+        on_no_match = functools.partial(known_names.mention_for_messages, where, target, source)
+        if isinstance(source, DeliveryOperations):
+            if source.is_paused_by_operator():
+                print_remark(
+                    f"subscriber {source.name} is paused by an operator: replayed events wait for "
+                    "`pragmatic-ddd subscribers resume`"
+                )
+            return change.on_deliveries(
+                source,
+                lambda ids, done: source.replay(ids, on_progress=done),
+                message_ids=message_ids,
+                where=where,
+                select_all=select_all,
+                on_no_match=on_no_match,
+                include_retrying=retrying,
+            )
+        return change.on_dead_letters(
+            operations,
+            lambda ids, done: operations.replay(ids, out_of_order=out_of_order, on_progress=done),
+            message_ids=message_ids,
+            where=where,
+            select_all=select_all,
+            on_no_match=on_no_match,
+            include_skipped=out_of_order,
+        )
+
+
+def skip(
+    message_ids: options.MessageIds = None,
+    *,
+    subscriber: options.Subscriber = None,
+    group: options.Group = None,
+    reason: Annotated[str, typer.Option(help="The reason, which is stored in each row.")],
+    by: Annotated[str | None, typer.Option(help="The operator. Default: the login name.")] = None,
+    select_all: options.All = False,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    error: options.Error = None,
+    since: options.Since = None,
+    until: options.Until = None,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> int:
+    """Abandon FAILED messages to unblock their aggregates.
+
+    With --subscriber, an id may also name a retrying, pending or running event. Ending a running
+    handler takes up to a third of durable.lease.
+    """
+    actor = login_name() if by is None else by
+    try:
+        check_non_blank("--by", actor)
+        check_non_blank("--reason", reason)
+    except ValueError as problem:
+        raise CommandError(str(problem), USAGE_ERROR) from None
+    change = BulkChange("skip", "skipped", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    with opened(app, database, table) as target:
+        operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
+        where = options.filter_of(operations.database_time, keys, since, until, deletes=True)
+        source = target.messages(subscriber, group)
+        on_no_match = functools.partial(known_names.mention_for_messages, where, target, source)
+        if isinstance(source, DeliveryOperations):
+            return change.on_deliveries(
+                source,
+                lambda ids, done: source.skip(
+                    ids, by=actor, reason=reason, only_failed=not message_ids, on_progress=done
+                ),
+                message_ids=message_ids,
+                where=where,
+                select_all=select_all,
+                on_no_match=on_no_match,
+            )
+        return change.on_dead_letters(
+            operations,
+            lambda ids, done: operations.skip(ids, by=actor, reason=reason, on_progress=done),
+            message_ids=message_ids,
+            where=where,
+            select_all=select_all,
+            on_no_match=on_no_match,
+        )
