@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_cli import main, run
+from pragmatic_ddd_cli import main
 from tests.databases import EVERY_DATABASE, own_database
 from tests.script import child_environment
 
@@ -24,7 +24,7 @@ DRIVERS = {
 def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(run, "set_up_logging", lambda _: None)
+    monkeypatch.setattr("pragmatic_ddd_cli.run.set_up_logging", lambda _: None)
 
 
 def run(command, factory):
