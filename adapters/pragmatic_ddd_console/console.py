@@ -20,7 +20,9 @@ from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_console import security
 from pragmatic_ddd_console.catalogue_page import CataloguePage
 from pragmatic_ddd_console.dead_letters import ConsumerSide, DeadLetterPages, OutboxSide
+from pragmatic_ddd_console.failed_page import FailedPage
 from pragmatic_ddd_console.history_page import HistoryPage
+from pragmatic_ddd_console.menu import Menu
 from pragmatic_ddd_console.outbox_pages import OutboxPages
 from pragmatic_ddd_console.rendering import Visit
 from pragmatic_ddd_console.saga_pages import SagaPages
@@ -90,7 +92,15 @@ class Console:
             subscribers, timers, sagas = app.subscribers, app.timers, app.sagas
         database_name = PurePath(operations.store.engine.url.database or "").name
         self._service = (app.service_name if app else None) or database_name
-        database = Workers("database")
+        self._menu = Menu(
+            {
+                "/subscribers": lambda: subscribers and subscribers.status(limit=1),
+                "/timers": lambda: timers and timers.search(limit=1).entries,
+                "/sagas": lambda: sagas and sagas.summary(),
+                "/catalogue": lambda: app is not None,
+            }
+        )
+        database = Workers("database", self._menu.refresh)
         subscriber_pages = SubscriberPages(subscribers, database)
         history_page = HistoryPage(
             HistoryOperations(subscribers or SubscriberOperations(operations.store)),
@@ -100,6 +110,7 @@ class Console:
         )
         self._routes = (
             OutboxPages(operations, database, subscriber_pages, timers).routes()
+            | FailedPage(app, operations, subscriber_pages, timers, database).routes()
             | TimerPages(timers, operations.database_time, database).routes()
             | SagaPages(sagas, operations.database_time, database).routes()
             | CataloguePage(app, Workers("application")).routes()
@@ -118,7 +129,7 @@ class Console:
         if scope["type"] != "http":
             await Router()(scope, receive, send)  # completes a lifespan, and closes a WebSocket
             return
-        visit = Visit(Request(scope, receive), read_only=self._read_only)
+        visit = Visit(Request(scope, receive), read_only=self._read_only, menu=self._menu)
         try:
             response = await self._respond(visit)
         except ClientDisconnect:

@@ -10,8 +10,9 @@ from starlette.responses import Response
 from pragmatic_ddd.ports import OutboxMode, OutboxStatus
 from pragmatic_ddd.ports.message_headers import MAX_HEADER_LENGTH
 from pragmatic_ddd_console.charts import latency_chart, throughput_chart
+from pragmatic_ddd_console.permissions import if_permitted
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
-from pragmatic_ddd_console.subscriber_pages import SubscriberPages, if_permitted
+from pragmatic_ddd_console.subscriber_pages import SubscriberPages
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, TimerOperations
 from pragmatic_ddd_sqlalchemy.operations.history.correlation import find_chain

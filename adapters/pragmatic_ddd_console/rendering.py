@@ -16,6 +16,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_console import security, text
+from pragmatic_ddd_console.menu import Menu
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.filters import parse_instant
 
@@ -73,6 +74,7 @@ class Visit:
     Attributes:
         request: The request.
         read_only: Whether actions are disabled.
+        menu: The pages to offer.
         actor: The operator's name; empty before authentication.
         service: The service's name; empty before authentication.
         form: The fields of a POST request, once its origin and CSRF token have been checked.
@@ -80,6 +82,7 @@ class Visit:
 
     request: Request
     read_only: bool
+    menu: Menu
     actor: str = ""
     service: str = ""
     form: Mapping[str, str] = attrs.field(factory=dict)

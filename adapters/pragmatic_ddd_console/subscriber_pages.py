@@ -1,41 +1,27 @@
 """The pages of durable subscribers. The query names the subscriber and its consumer group."""
 
 import functools
-from collections.abc import Callable
 from http import HTTPStatus
-from typing import TypeVar
 
 import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
+from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_console.dead_letters import DeadLetterPages, SubscriberSide, audit
+from pragmatic_ddd_console.permissions import if_permitted
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING
-from pragmatic_ddd_sqlalchemy.errors import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
     SubscriberOperations,
     SubscriberStatus,
 )
 
-T = TypeVar("T")
-
 _MAX_AGGREGATES = 20
 _TABS = {"errors": BLOCKING, **{one.lower(): (one,) for one in DeliveryStatus}, "all": ()}
-
-
-def if_permitted(read: Callable[[], T]) -> T | None:
-    """Return what ``read`` returns, or ``None`` if the user may not read its tables."""
-    try:
-        return read()
-    except OutboxStoreError as error:
-        if is_permission_error(error):  # they may belong to another service
-            return None
-        raise
 
 
 @attrs.frozen
@@ -51,7 +37,6 @@ class SubscriberPages:
         keys = ("GET", path), ("GET", f"{path}/confirm"), ("POST", f"{path}/confirm")
         return {
             ("GET", "/subscribers"): self.workers.page(self._list),
-            ("GET", "/dead-letters/subscribers"): self.workers.page(self._all_dead_letters),
             ("GET", "/subscriber"): self.workers.page(self._subscriber),
             ("POST", "/subscriber"): self._pause_or_resume,
             ("GET", SubscriberSide.detail_path): self.workers.page(self._message),
@@ -67,10 +52,6 @@ class SubscriberPages:
 
     def _list(self, visit: Visit) -> Response:
         return visit.render_form("subscribers", subscribers=self._statuses(5))
-
-    def _all_dead_letters(self, visit: Visit) -> Response:
-        failing = [status for status in self._statuses(_MAX_AGGREGATES) if status.failed]
-        return visit.render("subscriber_dead_letters", subscribers=failing)
 
     def _subscriber(self, visit: Visit) -> Response:
         subscriber, tab = self._named(visit), visit.choice("status", _TABS) or "errors"

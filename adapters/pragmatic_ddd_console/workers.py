@@ -22,10 +22,16 @@ _READ_TIMEOUT_SECONDS = 30
 
 
 class Workers:
-    """The threads for one server. If it hangs, other pages and the host application still work."""
+    """The threads for one server. If it hangs, other pages and the host application still work.
 
-    def __init__(self, server: str) -> None:
+    Args:
+        server: Its name, for errors.
+        before_page: Runs in the thread of each page, within the page's timeout.
+    """
+
+    def __init__(self, server: str, before_page: Callable[[], None] = lambda: None) -> None:
         self._server = server
+        self._before_page = before_page
         self._reads = ThreadPoolExecutor(_READ_THREADS, f"console-{server}-read")
         self._changes = ThreadPoolExecutor(_CHANGE_THREADS, f"console-{server}-change")
 
@@ -35,6 +41,7 @@ class Workers:
         def render_in_time(visit: Visit) -> Response:
             # A connection to a frozen database would otherwise keep the thread after a failover.
             with store_call(dt.timedelta(seconds=_READ_TIMEOUT_SECONDS)) as watch, watch:
+                self._before_page()
                 return render(visit)
 
         async def respond(visit: Visit) -> Response:

@@ -28,7 +28,8 @@ class Visitor:
 
     def click(self, page, label):
         """Follow the first link with this label."""
-        link = re.search(rf'href="([^"]*)"[^>]*>{re.escape(label)}</a>', page.text)
+        icon = "(?:<svg[^>]*><path[^>]*></svg>)?"
+        link = re.search(rf'href="([^"]*)"[^>]*>{icon}{re.escape(label)}</a>', page.text)
         assert link, f"no link {label!r} in: {text_of(page)}"
         return self.get(html.unescape(link[1]))
 
