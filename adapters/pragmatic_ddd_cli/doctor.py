@@ -69,7 +69,12 @@ def doctor(
         details = {"checks": checks, "findings": list(map(attrs.asdict, findings))}
         unsubscribed = [name for result in results for name in _unsubscribed_events(result)]
         facts = {"consumer_lag": lags[0] if lags else None, "unsubscribed_events": unsubscribed}
-        print_json(totals | details | facts)
+        notes = [
+            {"check": result.check, "problem": note.problem, "fix": note.fix}
+            for result in results
+            for note in result.notes
+        ]
+        print_json(totals | details | facts | {"notes": notes})
     else:
         for result in results:
             _print(result, app, database)
@@ -144,3 +149,6 @@ def _print(result: CheckResult, app: str | None, database: str | None) -> None:
         severity = "" if finding.severity == result.status else f"{finding.severity}: "
         print_line(f"{_INDENT}{severity}{finding.problem}")
         print_line(f"{_INDENT}fix: {with_target(finding.fix, app, database)}")
+    for remark in result.notes:
+        print_line(f"{_INDENT}note: {remark.problem}")
+        print_line(f"{_INDENT}fix: {with_target(remark.fix, app, database)}")

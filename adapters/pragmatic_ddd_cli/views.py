@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
 )
 
 _MAX_ERROR_LENGTH = 200
+_SUBSCRIBER_HEADERS = ("OUTBOX", "PENDING", "RETRYING", "FAILED", "OLDEST", "PER SECOND", "STATE")
 _BLOCKED_HEADERS = ("AGGREGATE", "WAITING", "BLOCKED BY", "STATUS", "ATTEMPTS", "ERROR")
 _HELD_HEADERS = ("AGGREGATE", "RUNNING", "PROCESS", "SINCE", "FOR")
 
@@ -88,6 +89,10 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
         "read_model": status.read_model and _read_model_json(status.read_model),
         "held_aggregates": status.held_aggregates,
         "held": [_held_json(aggregate) for aggregate in status.held],
+        "in_outbox": status.in_outbox,
+        "oldest_in_outbox_seconds": round(status.oldest_in_outbox_age.total_seconds(), 3),
+        "has_worker": status.has_worker,
+        "suspects": list(status.suspects),
     }
 
 
@@ -134,29 +139,43 @@ def print_subscribers(statuses: Sequence[SubscriberStatus]) -> None:
     held = []
     for status in statuses:
         key = [status.group, status.name] if has_groups else [status.name]
-        age = _rounded(status.oldest_pending_age)
-        activity = status.activity.replace("_", " ")
-        state = f"paused by {_shortened(status.pause_error)}" if status.pause_error else activity
-        if status.activity == "blocked":
-            state += f" by {', '.join(status.withdrawn)}"
-        if status.consecutive_failures:
-            state += f"; consecutive failures: {status.consecutive_failures}"
-        if status.build_progress:
-            state += f"; {status.build_progress}"
-        if status.unserved and status.state == "active":
-            state += f"; unserved for {', '.join(status.unserved)}"
-        counts = status.pending, status.retrying, status.failed, age if status.pending else None
-        rows.append([*key, *counts, f"{status.handled_per_second:.2f}", state])
+        age = None
+        if status.pending or status.in_outbox:
+            age = _rounded(max(status.oldest_pending_age, status.oldest_in_outbox_age))
+        counts = status.in_outbox, status.pending, status.retrying, status.failed
+        rows.append([*key, *counts, age, f"{status.handled_per_second:.2f}", _state(status)])
         blocked += [[*key, *_blocked_cells(aggregate)] for aggregate in status.blocked]
         held += [[*key, *_held_cells(aggregate)] for aggregate in status.held]
     print_line()
-    print_table([*first, "PENDING", "RETRYING", "FAILED", "OLDEST", "PER SECOND", "STATE"], rows)
+    print_table([*first, *_SUBSCRIBER_HEADERS], rows)
     if blocked:
         print_line()
         print_table([*first, *_BLOCKED_HEADERS], blocked)
     if held:
         print_line()
         print_table([*first, *_HELD_HEADERS], held)
+
+
+def _state(status: SubscriberStatus) -> str:
+    activity = status.activity
+    if activity == "active" and not status.has_worker:  # nothing is waiting for it
+        activity = "no_worker"
+    state = activity.replace("_", " ")
+    if status.pause_error:
+        state = f"paused by {_shortened(status.pause_error)}"
+    if activity == "blocked":
+        state += f" by {', '.join(status.withdrawn)}"
+    if not status.has_worker and activity not in ("no_worker", "unserved"):
+        state += "; no worker"
+    if status.suspects:
+        state += f"; events suspected of crashing a worker: {len(status.suspects)}"
+    if status.consecutive_failures:
+        state += f"; consecutive failures: {status.consecutive_failures}"
+    if status.build_progress:
+        state += f"; {status.build_progress}"
+    if status.unserved and status.state == "active":
+        state += f"; unserved for {', '.join(status.unserved)}"
+    return state
 
 
 def mismatch_json(mismatch: Mismatch) -> dict[str, object]:

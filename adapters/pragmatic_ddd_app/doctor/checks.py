@@ -296,7 +296,9 @@ class ApplicationChecks:
         if durable is not None and durable.group:
             self._skip_without(durable.tables.of_subscribers)
             reported = {mismatch.subscription for mismatch in mismatches if mismatch.subscription}
-            find = functools.partial(delivery_checks.delivery_problems, reported=reported)
+            find = functools.partial(
+                delivery_checks.delivery_problems, reported=reported, outbox=self.wiring.store.table
+            )
             yield from read(find, durable.tables, durable.group)
 
     def _timers(self) -> Iterator[Problem]:

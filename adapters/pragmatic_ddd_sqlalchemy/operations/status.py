@@ -1,7 +1,7 @@
 """The status of an outbox. No query reads more than a fixed number of SENT rows."""
 
 import datetime as dt
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 import sqlalchemy as sa
@@ -85,6 +85,22 @@ class StatusReport:
     blocked: tuple[BlockedAggregate, ...]
     unconfirmed: int = 0
     oldest_unconfirmed_age: dt.timedelta = dt.timedelta()
+
+
+class UnsentRows(NamedTuple):
+    """The PENDING and PROCESSING messages with one event name."""
+
+    total: int
+    first_stored_at: dt.datetime
+
+
+def unsent_by_name(connection: sa.Connection, table: sa.Table) -> dict[str, UnsentRows]:
+    """Count the PENDING and PROCESSING messages of each event name. It reads no SENT row."""
+    where = MessageFilter(statuses=[OutboxStatus.PENDING, OutboxStatus.PROCESSING])
+    columns = table.c.event_type, sa.func.count(), sa.func.min(table.c.created_at)
+    query = FilterSql(table, connection.dialect).select(where, *columns)
+    rows = connection.execute(query.group_by(table.c.event_type))
+    return {name: UnsentRows(total, utc(first_stored_at)) for name, total, first_stored_at in rows}
 
 
 def drain_rate(connection: sa.Connection, table: sa.Table) -> float:

@@ -167,12 +167,19 @@ class SubscriberOperations:
     def status(self, *, limit: int = 20) -> list[SubscriberStatus]:
         """Return each subscriber's backlog, rate and up to ``limit`` blocked and held aggregates.
 
-        Its cost grows with the number of unfinished deliveries, but not with the others.
+        Its cost grows with the unsent messages and unfinished deliveries, but not with the others.
         """
         check_count("limit", limit)
         return self._transactions.read(
             lambda connection: list(
-                subscriber_statuses(self.tables, self.group, limit, connection, self.slow_after)
+                subscriber_statuses(
+                    self.tables,
+                    self.group,
+                    limit,
+                    connection,
+                    self.slow_after,
+                    outbox=self.store.table,
+                )
             )
         )
 

@@ -25,7 +25,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import (
 )
 from pragmatic_ddd_sqlalchemy.errors import is_denied
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate, held_aggregates
-from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, recent_rate
+from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, recent_rate, unsent_by_name
 from pragmatic_ddd_sqlalchemy.operations.throttling import is_waiting_for_turn, last_turns
 from pragmatic_ddd_sqlalchemy.read_models.states import (
     ReadModelPhase,
@@ -57,6 +57,13 @@ class SubscriberStatus(SubscriberBacklog):
         withdrawn: The number of aggregates that each withdrawn event name blocks. An event name is
             withdrawn if processes run the subscriber, but none has served that name for 30 seconds.
         is_throttled: Whether it has a rate limit, and due events wait for their turns.
+        in_outbox: The unsent events and jobs with its event names, without the outbox's dead
+            letters. They are not ``pending`` yet. It is 0 if the user may not read the outbox.
+        oldest_in_outbox_age: The age of the oldest of those, or zero.
+        has_worker: Whether a process has served it in the last 30 seconds, or holds a valid lease.
+            Its first registration counts as serving it, even by a process that only writes.
+        suspects: The ids of the held events that are suspected of crashing their workers,
+            including those not in ``held``.
     """
 
     handled_per_second: float
@@ -68,6 +75,14 @@ class SubscriberStatus(SubscriberBacklog):
     read_model: ReadModelStatus | None = None
     withdrawn: Mapping[str, int] = attrs.Factory(dict)
     is_throttled: bool = False
+    in_outbox: int = 0
+    oldest_in_outbox_age: dt.timedelta = dt.timedelta()
+    has_worker: bool = attrs.field()
+    suspects: tuple[str, ...] = ()
+
+    @has_worker.default
+    def _is_served(self) -> bool:
+        return _has_worker(self.last_served, self.held)
 
     @property
     def keeps_failing(self) -> bool:
@@ -102,9 +117,7 @@ class SubscriberStatus(SubscriberBacklog):
             return self.state
         if self.withdrawn:
             return "blocked"
-        has_heartbeat = min(self.last_served.values()) < SERVED_WITHIN
-        has_lease = any(not aggregate.is_expired for aggregate in self.held)
-        if self.pending and not (has_heartbeat or has_lease):
+        if (self.pending or self.in_outbox) and not self.has_worker:
             return "no_worker"
         has_no_success = not self.handled_per_second
         activities = {
@@ -127,6 +140,11 @@ class SubscriberStatus(SubscriberBacklog):
         return self.read_model.summary
 
 
+def _has_worker(last_served: Mapping[str, dt.timedelta], held: Sequence[HeldAggregate]) -> bool:
+    has_heartbeat = any(age < SERVED_WITHIN for age in last_served.values())
+    return has_heartbeat or any(not aggregate.is_expired for aggregate in held)
+
+
 def has_tables(tables: Sequence[sa.Table], connection: sa.Connection) -> bool:
     """Return whether these tables of one schema exist. MySQL hides those without a grant."""
     # Not has_table, which fails on MySQL for a user whose privileges are granted by table.
@@ -144,7 +162,7 @@ def _if_readable(table: sa.Table, connection: sa.Connection) -> sa.Table | None:
         return None
     try:
         with connection.begin_nested():
-            connection.execute(sa.select(table.c.subscriber).limit(1)).all()
+            connection.execute(sa.select(table.c[0]).where(sa.false())).all()
     except sa.exc.DBAPIError as error:
         if not is_denied(error):
             raise
@@ -176,6 +194,8 @@ def subscriber_statuses(
     limit: int,
     connection: sa.Connection,
     slow_after: dt.timedelta = SLOW_HANDLER_THRESHOLD,
+    *,
+    outbox: sa.Table | None = None,
 ) -> Iterator[SubscriberStatus]:
     """Yield the status of each subscriber of one group, or of all groups."""
     if group_name is None:
@@ -188,6 +208,9 @@ def subscriber_statuses(
     status_at = tables.deliveries.c.status_at
     states = find_read_model_table(tables, connection)
     rate_limits = _if_readable(rate_limit_table(sa.MetaData(), subscriptions.schema), connection)
+    unsent = {}
+    if outbox is not None and _if_readable(outbox, connection) is not None:
+        unsent = unsent_by_name(connection, outbox)
     for name in names:
         turns = {} if rate_limits is None else last_turns(connection, rate_limits, name)
         read_models = {} if states is None else read_statuses(connection, states, name)
@@ -216,6 +239,8 @@ def subscriber_statuses(
                 is_throttled = is_waiting_for_turn(
                     connection, tables.queues, group, backlog.name, turns[backlog.name]
                 )
+            in_outbox = [unsent[event_type] for event_type, _ in ages if event_type in unsent]
+            first_stored_at = min([group.now, *(rows.first_stored_at for rows in in_outbox)])
             yield SubscriberStatus(
                 **attrs.asdict(backlog if read_model is None else read_model.adjust(backlog)),
                 read_model=read_model,
@@ -227,6 +252,10 @@ def subscriber_statuses(
                 held=tuple(held[:limit]),
                 held_aggregates=len(held),
                 is_throttled=is_throttled,
+                in_outbox=sum(rows.total for rows in in_outbox),
+                oldest_in_outbox_age=group.now - first_stored_at,
+                has_worker=_has_worker(dict(ages), held),
+                suspects=tuple(aggregate.message_id for aggregate in held if aggregate.is_suspect),
             )
 
 

@@ -96,11 +96,13 @@ class CheckResult:
         check: The name of the check.
         findings: The problems that it found.
         skip_reason: Why the check, or the rest of it, did not run.
+        notes: What it has noticed but can be normal, such as a subscriber without a worker.
     """
 
     check: str
     findings: tuple[Finding, ...] = ()
     skip_reason: str | None = None
+    notes: tuple[Problem, ...] = ()
 
     @property
     def status(self) -> str:
@@ -169,7 +171,7 @@ class DatabaseChecks:
             "retries": lambda: self.read(row_checks.retry_problems, table, self._overdue_after),
             "dead-letters": lambda: self.read(row_checks.dead_letter_problems, table),
             "deliveries": lambda: self.read_if_permitted(
-                delivery_checks.delivery_problems, durable, None
+                functools.partial(delivery_checks.delivery_problems, outbox=table), durable, None
             ),
             "timers": lambda: self.read_if_permitted(
                 timer_checks.overdue_timers, TimerRows(durable, self.store)
@@ -234,8 +236,9 @@ class DatabaseChecks:
                 reason = self._why_unreadable
             else:
                 problems.append(_incomplete(error, is_essential=name in _ESSENTIAL))
-        findings = tuple(Finding.of(name, problem) for problem in problems)
-        return CheckResult(check=name, findings=findings, skip_reason=reason)
+        notes = tuple(problem for problem in problems if isinstance(problem, delivery_checks.Note))
+        findings = tuple(Finding.of(name, problem) for problem in problems if problem not in notes)
+        return CheckResult(check=name, findings=findings, skip_reason=reason, notes=notes)
 
     def _run_on(self, pool: StorePool, work: Callable[[sa.Engine], T]) -> T:
         def interruptibly(engine: sa.Engine) -> T:

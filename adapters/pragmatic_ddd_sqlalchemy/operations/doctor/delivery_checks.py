@@ -2,19 +2,29 @@
 
 import datetime as dt
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
+import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.diagnosis import Problem, counted, warning
+from pragmatic_ddd.application.diagnosis import Problem, Severity, counted, warning
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import count_orphans
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
+    SERVED_WITHIN,
     SubscriberStatus,
     subscriber_statuses,
 )
 
 _OLD_BACKLOG = dt.timedelta(minutes=5)
+_MAX_NAMED_SUBSCRIBERS = 5
+
+
+@attrs.frozen
+class Note(Problem):
+    """An observation that can be normal. It is not a finding, so it never fails ``doctor``."""
+
+    severity: Severity = Severity.WARNING
 
 
 def delivery_problems(
@@ -23,6 +33,7 @@ def delivery_problems(
     connection: sa.Connection,
     *,
     reported: Collection[tuple[str, str | None]] = (),
+    outbox: sa.Table | None = None,
 ) -> Iterator[Problem]:
     """Find the problems of one group, or of all.
 
@@ -32,8 +43,10 @@ def delivery_problems(
         connection: The connection.
         reported: The subscribers, each with an event name or ``None``, that the caller has
             already reported as missing from the code.
+        outbox: The table in which to count the subscribers' unsent events.
     """
-    for status in subscriber_statuses(tables, group, 1, connection):
+    without_worker: dict[str, list[SubscriberStatus]] = {}
+    for status in subscriber_statuses(tables, group, 1, connection, outbox=outbox):
         if orphans := count_orphans(connection, tables, status.group, status.name):
             yield warning(
                 f"{_subject(status)} has {counted(orphans, 'event')} without a queue, which no "
@@ -41,6 +54,8 @@ def delivery_problems(
                 "upgrade all processes of that group, and restart a worker, which requeues them",
             )
         yield from _backlog_problems(status)
+        if status.suspects:
+            yield _crashes(status)
         if (status.name, None) in reported:
             continue
         if len(status.unserved) == len(status.last_served):
@@ -49,6 +64,36 @@ def delivery_problems(
         for event_type in sorted({*status.unserved, *status.withdrawn}):
             if (status.name, event_type) not in reported:
                 yield _unserved(status, event_type)
+        if not status.has_worker:
+            without_worker.setdefault(status.group, []).append(status)
+    yield from map(_missing_workers, without_worker.values())
+
+
+def _missing_workers(statuses: Sequence[SubscriberStatus]) -> Note:
+    """Return a note, because no worker is running between two ``run --once`` either."""
+    busiest = sorted(statuses, key=lambda status: status.pending + status.in_outbox, reverse=True)
+    names = [
+        f"{status.name} ({status.pending} pending, {status.in_outbox} in the outbox)"
+        for status in busiest[:_MAX_NAMED_SUBSCRIBERS]
+    ]
+    if len(statuses) > len(names):
+        names.append(f"and {len(statuses) - len(names)} more")
+    return Note(
+        f"no worker has run {counted(len(statuses), 'subscriber')} of group {statuses[0].group} "
+        f"in the last {SERVED_WITHIN.total_seconds():.0f} s: {', '.join(names)}",
+        "start a worker with `pragmatic-ddd run --app MODULE:NAME`, unless a scheduler starts "
+        "one with --once",
+    )
+
+
+def _crashes(status: SubscriberStatus) -> Note:
+    """Return a note, because the event may only have run concurrently with the cause."""
+    return Note(
+        f"{_subject(status)} has {counted(len(status.suspects), 'event')} whose worker has "
+        f"crashed repeatedly, such as {status.suspects[0]}",
+        "look for a native crash or a lack of memory in the worker's log; if the event is the "
+        "cause, it becomes a dead letter",
+    )
 
 
 def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
@@ -100,6 +145,8 @@ def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
 def _unserved(status: SubscriberStatus, event_type: str | None) -> Problem:
     if event_type is None:
         detail = f", which has {counted(status.pending + status.failed, 'unfinished event')}"
+        if status.in_outbox:
+            detail += f", and {status.in_outbox} more in the outbox"
         option = ""
     else:
         detail = f" for {event_type}, so each such event blocks its aggregate"
