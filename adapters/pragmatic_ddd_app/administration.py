@@ -20,6 +20,7 @@ from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
+from pragmatic_ddd_sqlalchemy.operations.jobs.repetition import JobDeclarations
 from pragmatic_ddd_sqlalchemy.operations.resend_review import KnownConsumers, KnownInbox
 from pragmatic_ddd_sqlalchemy.tables import DDL
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
@@ -78,6 +79,15 @@ class Administration:
         retentions = {durable.group: durable.config.retention} if durable and durable.group else {}
         has_broker = self.wiring.messaging.has_broker
         return KnownConsumers(durable_retentions=retentions, inboxes=inboxes, has_broker=has_broker)
+
+    def job_declarations(self) -> JobDeclarations:
+        return JobDeclarations(
+            encoding=self.wiring.outbox.encoding,
+            subscribers_of=lambda job: [
+                subscription.name for subscription in self.subscriptions.of_event(job)
+            ],
+            has_broker=self.wiring.messaging.has_broker,
+        )
 
     def timer_rows(self) -> TimerRows:
         if (durable := self.subscriptions.durable) is not None:

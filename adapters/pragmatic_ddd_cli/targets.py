@@ -36,6 +36,7 @@ from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
+    JobOperations,
     OutboxOperations,
     SagaOperations,
     SubscriberOperations,
@@ -91,6 +92,12 @@ class Target:
     def timers(self) -> TimerOperations:
         """The timers of the outbox."""
         return TimerOperations(self.subscribers())
+
+    def jobs(self, group: str | None = None) -> JobOperations:
+        """Return the jobs and events of the outbox, with their outcomes in a group."""
+        if self.app is not None and group in (None, self.app.subscribers.group):
+            return self.app.jobs  # also has the serializer
+        return JobOperations(self.subscribers(group))
 
     def sagas(self, group: str | None) -> SagaOperations:
         """Return the sagas of the outbox, with the failures in a group."""

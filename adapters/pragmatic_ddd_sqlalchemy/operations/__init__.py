@@ -16,6 +16,13 @@ from pragmatic_ddd_sqlalchemy.operations.history.timeline import (
     TimelineDelivery,
     TimelineEvent,
 )
+from pragmatic_ddd_sqlalchemy.operations.jobs.job_operations import JobOperations
+from pragmatic_ddd_sqlalchemy.operations.jobs.views import (
+    JobPage,
+    JobView,
+    Outcome,
+    SubscriberOutcome,
+)
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
     MessageDetail,
     MessagePage,
@@ -63,10 +70,14 @@ __all__ = [
     "ErrorGroup",
     "HeldAggregate",
     "HistoryOperations",
+    "JobOperations",
+    "JobPage",
+    "JobView",
     "MessageDetail",
     "MessageFilter",
     "MessagePage",
     "OutboxOperations",
+    "Outcome",
     "ReadModelOperations",
     "ReadModelPhase",
     "ReadModelStatus",
@@ -79,6 +90,7 @@ __all__ = [
     "SagaSummary",
     "StatusReport",
     "SubscriberOperations",
+    "SubscriberOutcome",
     "SubscriberStatus",
     "Timeline",
     "TimelineDelivery",

@@ -46,6 +46,7 @@ class HeldAggregate:
         is_expired: Whether the holder has failed to renew its lease.
         is_suspect: Whether the event was running in a process that has crashed, after an earlier
             interruption. It may be the cause.
+        queue_key: Identifies the aggregate together with the subscriber and its group.
     """
 
     aggregate_type: str
@@ -58,6 +59,7 @@ class HeldAggregate:
     is_slow: bool
     is_expired: bool
     is_suspect: bool = False
+    queue_key: str = attrs.field(default="", eq=False, repr=False)
 
 
 def held_aggregates(
@@ -99,6 +101,7 @@ def held_aggregates(
                 is_slow=age is not None and age > slow_after,
                 is_expired=is_expired,
                 is_suspect=crashes > 0 and not is_shutting_down(token),
+                queue_key=key,
             )
         )
     return sorted(held, key=lambda aggregate: (aggregate.since or now, aggregate.message_id))

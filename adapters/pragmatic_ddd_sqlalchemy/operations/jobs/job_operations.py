@@ -1,0 +1,220 @@
+"""The operator's view of jobs and events, on which the command line and the console are built."""
+
+import functools
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from typing import TypeVar
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import (
+    check_count,
+    check_non_blank,
+    check_type,
+    checked_ids,
+)
+from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.errors import is_permission_error
+from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.jobs.fields import FieldFilter
+from pragmatic_ddd_sqlalchemy.operations.jobs.outcomes import OutcomeReader
+from pragmatic_ddd_sqlalchemy.operations.jobs.repetition import JobDeclarations, check_finished
+from pragmatic_ddd_sqlalchemy.operations.jobs.search import FieldSearch
+from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobPage, JobView
+from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.rows import distinct_keys
+from pragmatic_ddd_sqlalchemy.tables import ERASED
+from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+
+_logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_EVERYTHING = MessageFilter()
+
+
+class JobOperations:
+    """Finds jobs and events at every stage, and cancels or repeats jobs. Thread-safe.
+
+    The methods block, with an async engine too, and raise ``OutboxStoreError`` if the database
+    fails. If the durable tables are missing or may not be read, it knows only the outbox.
+
+    Args:
+        subscribers: Provides the store, the tables and the consumer group.
+        rows: Passed by an application, which shares its clock.
+        declarations: Passed by an application. Without it, no job can run again.
+    """
+
+    def __init__(
+        self,
+        subscribers: SubscriberOperations,
+        rows: TimerRows | None = None,
+        declarations: JobDeclarations | None = None,
+    ) -> None:
+        check_type("subscribers", subscribers, SubscriberOperations)
+        self._subscribers = subscribers
+        self._rows = rows or TimerRows(subscribers.tables, subscribers.store)
+        self._declarations = declarations
+        self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
+
+    @property
+    def can_run_again(self) -> bool:
+        """Whether it belongs to an application, which ``run_again`` needs."""
+        return self._declarations is not None
+
+    def find(self, message_id: str) -> JobView | None:
+        """Return a job or event, or ``None`` if it is unknown, purged or a cancelled timer."""
+        check_type("message_id", message_id, str)
+
+        def read(reader: OutcomeReader, connection: sa.Connection) -> JobView | None:
+            view = reader.read(connection, distinct_keys([message_id])).get(message_id)
+            return view and reader.explained(connection, view)
+
+        return self._read(read)
+
+    def find_all(self, message_ids: Iterable[str]) -> dict[str, JobView]:
+        """Return the known jobs and events by id, with a few statements for every 500 ids."""
+        ids = distinct_keys(checked_ids("message_ids", message_ids))
+        return self._read(lambda reader, connection: reader.read(connection, ids)) if ids else {}
+
+    def search(
+        self,
+        fields: Mapping[str, object],
+        where: MessageFilter = _EVERYTHING,
+        *,
+        limit: int = 50,
+        after: str | None = None,
+    ) -> JobPage:
+        """Return up to ``limit`` jobs and events whose payloads have all the given values.
+
+        It reads the newest 250,000 rows each of the timers, the outbox and the unfinished
+        deliveries. Pass the result's ``next_after`` as ``after`` to read older ones.
+
+        Args:
+            fields: Values by field name, such as ``{"order_id": 4711}``. They are compared as text.
+                A name may be a path, such as ``customer.id``. A list matches if any item does.
+            where: Narrows the search by event name, aggregate and time of storing.
+            limit: The page size.
+            after: The ``next_after`` of the previous page.
+
+        Raises:
+            ValueError: ``where`` has another condition, or ``after`` is not a cursor.
+        """
+        check_type("where", where, MessageFilter)
+        check_count("limit", limit)
+        of_outbox = (where.statuses, where.sent_since, where.sent_until, where.only_unconfirmed)
+        if where.error or any(of_outbox):
+            raise ValueError(
+                "a search by field can be narrowed only by event name, aggregate and time"
+            )
+        search = FieldSearch(
+            transactions=self._transactions,
+            timers=self._rows,
+            group=self._subscribers.group,
+            is_durable=self._read(_reads_durable_tables),
+            fields=FieldFilter.of(fields),
+            where=where,
+        )
+        views = self.find_all(search.run(limit, after)).values()
+        return JobPage(
+            jobs=tuple(sorted(views, key=lambda view: view.created_at, reverse=True)),
+            next_after=search.next_after,
+            stopped_early=search.stopped_early,
+            unreadable=search.unreadable,
+        )
+
+    def review_run_again(self, message_id: str) -> list[str]:
+        """Return the subscribers that ``run_again`` would run, or raise as it does.
+
+        Those of other groups in this database are included, as ``NAME in group GROUP``.
+        """
+        declarations, message = self._finished_job(message_id)
+        job_class = type(declarations.job_in(message))
+
+        def read(reader: OutcomeReader, connection: sa.Connection) -> list[tuple[str, str]]:
+            if declarations.has_broker:
+                reader = attrs.evolve(reader, group=None)
+            found = reader.subscribers_of(connection, [job_class.event_type])
+            return found.get(job_class.event_type, [])
+
+        registered = self._read(read)
+        own = {name for group, name in registered if group == self._subscribers.group}
+        if not own:
+            raise SubscriptionError(
+                f"no durable subscriber is registered for {job_class.event_type}, so the job would "
+                "be dropped: start a worker that declares one"
+            )
+        others = [
+            f"{name} in group {group}"
+            for group, name in sorted(registered)
+            if group != self._subscribers.group
+        ]
+        return [*sorted(own.union(declarations.subscribers_of(job_class))), *others]
+
+    def run_again(self, message_id: str, *, by: str) -> str:
+        """Enqueue a copy of a done or cancelled job for all its subscribers, and return its id.
+
+        Args:
+            message_id: The finished job.
+            by: The operator who made the decision, for the log.
+
+        Raises:
+            SubscriptionError: It is not a finished job, its payload is no longer stored, or it has
+                no subscriber.
+            EventDeserializationError: The payload no longer fits the job's class.
+        """
+        check_non_blank("by", by)
+        self.review_run_again(message_id)
+        declarations, message = self._finished_job(message_id)
+        copy = declarations.copy_of(message)
+        store = self._subscribers.store
+        self._transactions.write(lambda connection: store.store_in(connection, [copy]))
+        _logger.info("%r enqueued job %r again as %s", by, message_id, copy.message_id)
+        return copy.message_id
+
+    def _finished_job(self, message_id: str) -> tuple[JobDeclarations, OutboxMessage]:
+        if self._declarations is None:
+            fix = "use app.jobs"
+            raise SubscriptionError(
+                f"only the application can copy a job, because it has the serializer: {fix}"
+            ).with_fix(fix, command_line="pass --app")
+        view = self.find(message_id)
+        if view is None:
+            raise SubscriptionError(f"job {message_id!r} was not found; it may have been purged")
+        entry = self._subscribers.store.find(message_id)
+        if entry is not None and entry.message.payload != ERASED.encode():
+            self._declarations.job_in(entry.message)  # first, since waiting would not help
+            check_finished(view)
+            return self._declarations, entry.message
+        check_finished(view)
+        raise SubscriptionError(
+            f"the outbox no longer has the payload of {message_id}: it was purged or erased, or it "
+            "came from another service"
+        )
+
+    def _read(self, work: Callable[[OutcomeReader, sa.Connection], T]) -> T:
+        tables = self._subscribers.tables
+
+        def read(connection: sa.Connection, *, is_permitted: bool) -> T:
+            needed = [*tables.of_subscribers, tables.timers]
+            is_durable = is_permitted and has_tables(needed, connection)
+            reader = OutcomeReader(
+                timers=self._rows, group=self._subscribers.group, is_durable=is_durable
+            )
+            return work(reader, connection)
+
+        try:
+            return self._transactions.read(functools.partial(read, is_permitted=True))
+        except OutboxStoreError as error:
+            if not is_permission_error(error):  # they may be another service's tables
+                raise
+            return self._transactions.read(functools.partial(read, is_permitted=False))
+
+
+def _reads_durable_tables(reader: OutcomeReader, connection: sa.Connection) -> bool:
+    """Look up an id that does not exist, which needs the same privileges as a search."""
+    reader.read(connection, [""])
+    return reader.is_durable

@@ -1,0 +1,80 @@
+"""Copies a finished job under a new id."""
+
+import datetime as dt
+from collections.abc import Callable, Collection
+
+import attrs
+
+from pragmatic_ddd.application.outbox.encoding import EventEncoding
+from pragmatic_ddd.domain import DomainEvent, Job
+from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
+from pragmatic_ddd.domain.identifiers import uuid7_text
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.ports import message_headers
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobView, Outcome
+
+_OF_THE_FIRST_RUN = (
+    message_headers.TRACEPARENT,
+    message_headers.TRACESTATE,
+    message_headers.OCCURRED_AT,
+)
+_ADVICE = {
+    Outcome.FAILED: "has failed: retry it with `pragmatic-ddd replay`, or cancel it first",
+    Outcome.PUBLISHED: (
+        "was published, but this database has no result for it, so it may still be in the broker: "
+        "enqueue a new job if you know that it has finished"
+    ),
+}
+
+
+@attrs.frozen(kw_only=True)
+class JobDeclarations:
+    """What only the application knows about its jobs.
+
+    Attributes:
+        encoding: Reads and writes payloads, which may be encrypted.
+        subscribers_of: Returns the names of all declared subscribers of a class, durable or not.
+        has_broker: Whether other consumer groups can receive the application's jobs.
+    """
+
+    encoding: EventEncoding
+    subscribers_of: Callable[[type[DomainEvent]], Collection[str]]
+    has_broker: bool
+
+    def job_in(self, message: OutboxMessage) -> Job:
+        """Decode a job, or raise ``SubscriptionError`` for a domain event."""
+        event = self.encoding.decode(message)
+        if not isinstance(event, Job):
+            raise SubscriptionError(
+                f"{message.message_id} is the domain event {message.event_type}, and a copy would "
+                "claim that it has happened twice: only jobs can run again"
+            )
+        return event
+
+    def copy_of(self, message: OutboxMessage) -> OutboxMessage:
+        """Return a job under a new id. It keeps its key and its headers, such as the tenant."""
+        new_id = uuid7_text()
+        key = message.aggregate_id
+        if is_default_job_key(key):
+            key = generate_job_key(new_id)
+        job = self.job_in(message).placed_at(0, 0)
+        job.__dict__.update(aggregate_id=key)
+        # The application's headers function belongs to a request, and there is none here.
+        encoding = attrs.evolve(self.encoding, headers=dict)
+        copy = encoding.encode_occurrence(
+            job, dt.datetime.now(dt.UTC), aggregate_type=message.aggregate_type, event_id=new_id
+        )
+        headers = {
+            name: value for name, value in message.headers.items() if name not in _OF_THE_FIRST_RUN
+        }
+        headers.setdefault(message_headers.CORRELATION_ID, message.message_id)
+        headers[message_headers.CAUSATION_ID] = message.message_id
+        return attrs.evolve(copy, headers=headers)
+
+
+def check_finished(view: JobView) -> None:
+    """Raise ``SubscriptionError`` unless a job is done or cancelled for every subscriber."""
+    if not view.is_finished:
+        advice = _ADVICE.get(view.outcome, f"is {view.outcome}: wait until it has finished")
+        raise SubscriptionError(f"job {view.message_id} {advice}")
