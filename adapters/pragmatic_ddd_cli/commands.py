@@ -39,6 +39,7 @@ from pragmatic_ddd_cli.messages import list_messages, show
 from pragmatic_ddd_cli.options import parse_time
 from pragmatic_ddd_cli.repairs import replay, skip
 from pragmatic_ddd_cli.run import run
+from pragmatic_ddd_cli.run_again import run_again
 from pragmatic_ddd_cli.status import status
 from pragmatic_ddd_cli.targets import (
     APP_VARIABLE,
@@ -87,6 +88,7 @@ _cli.command("list")(list_messages)
 _cli.command()(show)
 _cli.command()(replay)
 _cli.command()(skip)
+_cli.command()(run_again)
 
 
 # Building the parser takes longer than most commands, and a test suite runs many in one process.

@@ -1,6 +1,7 @@
 """The ``list`` and ``show`` commands."""
 
 import enum
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 import attrs
@@ -8,25 +9,20 @@ import typer
 
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
-from pragmatic_ddd_cli import (
-    known_names,
-    options,
-    views,
-)
-from pragmatic_ddd_cli.targets import (
-    opened,
-)
-from pragmatic_ddd_cli.terminal import (
-    USAGE_ERROR,
-    CommandError,
-    print_json,
-    print_remark,
-)
+from pragmatic_ddd_cli import known_names, message_views, options
+from pragmatic_ddd_cli.targets import Target, opened
+from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_json, print_remark
 from pragmatic_ddd_sqlalchemy.operations import (
+    DeliveryDetail,
     DeliveryOperations,
     DeliveryPage,
+    JobPage,
+    JobView,
+    MessageDetail,
     MessagePage,
 )
+from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
+from pragmatic_ddd_sqlalchemy.operations.jobs.search import parse_cursor
 
 
 class Status(enum.StrEnum):
@@ -43,6 +39,15 @@ class Status(enum.StrEnum):
 
 def list_messages(
     *,
+    field: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=VALUE", help="Search all stages by a field, newest first. Repeatable."
+        ),
+    ] = None,
+    after: Annotated[
+        str | None, typer.Option(metavar="CURSOR", help="Continue a search with --field.")
+    ] = None,
     subscriber: options.Subscriber = None,
     group: options.Group = None,
     statuses: Annotated[
@@ -70,20 +75,36 @@ def list_messages(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """List messages, oldest first."""
-    valid = [one.value for one in (OutboxStatus if subscriber is None else DeliveryStatus)]
-    if invalid := [one for one in statuses or () if one not in valid]:
+    """List jobs and events with their outcomes, oldest first."""
+    valid = [status.value for status in (OutboxStatus if subscriber is None else DeliveryStatus)]
+    if invalid := [status for status in statuses or () if status not in valid]:
         scope = "without" if subscriber is None else "with"
         problem = f"{scope} --subscriber, expected one of {', '.join(valid)}, got {invalid[0]}"
         raise CommandError(f"--status: {problem}", USAGE_ERROR)
     if unconfirmed and subscriber is not None:
         raise CommandError("--unconfirmed applies only to the outbox", USAGE_ERROR)
+    of_one_table = {
+        "--status": statuses,
+        "--unconfirmed": unconfirmed,
+        "--error": error is not None,
+        "--after-id": after_id is not None,
+    }
+    fields = _checked_fields(
+        field or (), after, [name for name, given in of_one_table.items() if given]
+    )
     page: MessagePage | DeliveryPage
     with opened(app, database, table) as target:
         keys = event_type, aggregate_type, aggregate_id, error
         where = options.filter_of(target.operations.database_time, keys, since, until)
+        if fields:
+            group = _group_of(target, subscriber, group)
+            found = target.jobs(group).search(fields, where, limit=limit, after=after)
+            jobs = _of_subscriber(found.jobs, subscriber)
+            _print_search(attrs.evolve(found, jobs=tuple(jobs.values())), as_json=as_json)
+            return
         source = target.messages(subscriber, group)
         if isinstance(source, DeliveryOperations):
+            group = source.group
             chosen = list(map(DeliveryStatus, statuses or ()))
             page = source.search(
                 where, statuses=chosen, limit=limit, after_id=after_id, newest_first=newest_first
@@ -95,13 +116,14 @@ def list_messages(
             page = source.search(where, limit=limit, after_id=after_id, newest_first=newest_first)
         if not page.entries:
             known_names.mention_for_messages(where, target, source)
+        views = _views_of(page.entries, target, subscriber, group)
     if as_json:
-        messages = [views.entry_json(one) for one in page.entries]
+        messages = [message_views.entry_json(entry, views) for entry in page.entries]
         print_json({"messages": messages, "next_after_id": page.next_after_id})
     elif not page.entries:
         print_remark("no messages match")
     else:
-        views.print_entries(page.entries)
+        message_views.print_entries(page.entries, views)
         if page.next_after_id is not None:
             print_remark(f"next page: --after-id {page.next_after_id}")
 
@@ -119,16 +141,97 @@ def show(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Show a message and its aggregate's timeline."""
+    """Show what has happened to a job or event, for each durable subscriber."""
+    detail: MessageDetail | DeliveryDetail | None
     with opened(app, database, table) as target:
-        detail = target.messages(subscriber, group).message(message_id, context=context)
-    if detail is None and subscriber is not None:
-        raise CommandError(f"message {message_id} was not found for subscriber {subscriber}")
-    if detail is None:
-        advice = "for a consumer's dead letter, run `pragmatic-ddd dead-letters show`"
-        advice += " or pass --subscriber"
-        raise CommandError(f"message {message_id} was not found in the outbox; {advice}")
+        group = _group_of(target, subscriber, group)
+        found = target.jobs(group).find(message_id)
+        view = _of_subscriber([found] if found else [], subscriber).get(message_id)
+        if view is None:
+            raise CommandError(_not_found(message_id, subscriber))
+        if subscriber is None:
+            detail = target.operations.message(message_id, context=context)
+        else:
+            deliveries = target.subscribers(group).named(subscriber)
+            detail = deliveries.message(message_id, context=context)
+        views = _views_of(detail.timeline if detail else (), target, subscriber, group)
     if as_json:
-        print_json(views.detail_json(detail))
-    else:
-        views.print_detail(detail)
+        print_json(message_views.detail_json(view, detail, views))
+        return
+    message_views.print_job(view)
+    if detail is not None:
+        message_views.print_detail(detail, views)
+
+
+def _checked_fields(
+    texts: Sequence[str], after: str | None, conflicts: Sequence[str]
+) -> dict[str, str]:
+    if not texts:
+        if after is not None:
+            problem = "--after continues a search with --field; for other pages, pass --after-id"
+            raise CommandError(problem, USAGE_ERROR)
+        return {}
+    if conflicts:
+        problem = f"--field searches all stages, and {conflicts[0]} applies to one: omit it"
+        raise CommandError(problem, USAGE_ERROR)
+    try:
+        if after is not None:
+            parse_cursor(after)
+    except ValueError:
+        problem = f"--after: expected the value that the previous search printed, got {after!r}"
+        raise CommandError(problem, USAGE_ERROR) from None
+    try:
+        return parse_fields(texts)
+    except ValueError as error:
+        raise CommandError(f"--field: {error}", USAGE_ERROR) from None
+
+
+def _print_search(page: JobPage, *, as_json: bool) -> None:
+    if as_json:
+        result = attrs.asdict(page, recurse=False)
+        print_json({"messages": list(map(message_views.job_json, result.pop("jobs"))), **result})
+        return
+    if page.jobs:
+        message_views.print_jobs(page.jobs)
+    elif page.next_after is None:
+        print_remark("no messages match")
+    if page.unreadable:
+        print_remark(
+            f"warning: {page.unreadable} payloads could not be read, so they were not searched; "
+            "if they are encrypted, filter by --type, --aggregate or --since instead"
+        )
+    if page.stopped_early:
+        print_remark(f"the search stopped early; for older rows, add --after {page.next_after}")
+    elif page.next_after is not None:
+        print_remark(f"next page: --after {page.next_after}")
+
+
+def _group_of(target: Target, subscriber: str | None, group: str | None) -> str | None:
+    """Return the group of a subscriber, which must exist, or else ``--group``."""
+    return group if subscriber is None else target.subscribers(group).named(subscriber).group
+
+
+def _views_of(
+    entries: Sequence[message_views.Entry],
+    target: Target,
+    subscriber: str | None,
+    group: str | None,
+) -> dict[str, JobView]:
+    views = target.jobs(group).find_all(entry.message.message_id for entry in entries)
+    return _of_subscriber(views.values(), subscriber)
+
+
+def _of_subscriber(views: Iterable[JobView], subscriber: str | None) -> dict[str, JobView]:
+    """Return the views by id. With a subscriber, each has only that subscriber's outcome."""
+    narrowed = (view if subscriber is None else view.of_subscriber(subscriber) for view in views)
+    return {view.message_id: view for view in narrowed if view is not None}
+
+
+def _not_found(message_id: str, subscriber: str | None) -> str:
+    if subscriber is not None:
+        return f"message {message_id} was not found for subscriber {subscriber}"
+    return (
+        f"message {message_id} was not found: it may have been purged, or cancelled or replaced "
+        "while it was scheduled; for a consumer's dead letter, run `pragmatic-ddd "
+        "dead-letters show`"
+    )

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from pragmatic_ddd.ports import ConsumerDeadLetter, OutboxEntry
+from pragmatic_ddd.ports import ConsumerDeadLetter
 from pragmatic_ddd.ports.timers import TimerBacklog
 from pragmatic_ddd_app.display import without_preamble
 from pragmatic_ddd_app.doctor.comparison import Mismatch
@@ -13,10 +13,7 @@ from pragmatic_ddd_cli.advice import with_target
 from pragmatic_ddd_cli.terminal import print_fields, print_line, print_table
 from pragmatic_ddd_sqlalchemy.operations import (
     BlockedAggregate,
-    DeliveryDetail,
-    DeliveryEntry,
     HeldAggregate,
-    MessageDetail,
     ReadModelStatus,
     SagaDetail,
     SagaEntry,
@@ -162,7 +159,7 @@ def _state(status: SubscriberStatus) -> str:
         activity = "no_worker"
     state = activity.replace("_", " ")
     if status.pause_error:
-        state = f"paused by {_shortened(status.pause_error)}"
+        state = f"paused by {shortened(status.pause_error)}"
     if activity == "blocked":
         state += f" by {', '.join(status.withdrawn)}"
     if not status.has_worker and activity not in ("no_worker", "unserved"):
@@ -196,89 +193,6 @@ def print_mismatches(mismatches: Sequence[Mismatch], app: str | None) -> None:
         print_line(f"fix: {with_target(mismatch.fix, app)}")
 
 
-def entry_json(entry: OutboxEntry | DeliveryEntry) -> dict[str, object]:
-    """Return a message without its payload and headers."""
-    message = entry.message
-    state: dict[str, object]
-    result: dict[str, object]
-    if isinstance(entry, OutboxEntry):
-        state = {"unconfirmed": entry.is_unconfirmed}
-        result = {"sent_at": entry.sent_at, "receipt": entry.receipt}
-    else:
-        state, result = {"topic": entry.topic}, {"status_at": entry.status_at}
-    return {
-        "id": entry.id,
-        "message_id": message.message_id,
-        "status": entry.status,
-        **state,
-        "event_type": message.event_type,
-        "event_version": message.event_version,
-        "aggregate_type": message.aggregate_type,
-        "aggregate_id": message.aggregate_id,
-        "aggregate_version": message.aggregate_version,
-        "event_index": message.event_index,
-        "attempts": entry.attempts,
-        "failures": entry.failures,
-        "created_at": entry.created_at,
-        "due_at": entry.due_at,
-        **result,
-        "error": entry.last_error,
-    }
-
-
-def print_entries(entries: Sequence[OutboxEntry | DeliveryEntry]) -> None:
-    """Print one line per message."""
-    print_table(
-        ["MESSAGE", "STATUS", "TYPE", "AGGREGATE", "STORED", "ATTEMPTS", "ERROR"],
-        [
-            [
-                one.message.message_id,
-                "UNCONFIRMED"
-                if isinstance(one, OutboxEntry) and one.is_unconfirmed
-                else one.status,
-                one.message.event_type,
-                f"{one.message.aggregate_type} {one.message.aggregate_id}",
-                one.created_at,
-                one.attempts,
-                _shortened(one.last_error),
-            ]
-            for one in entries
-        ],
-    )
-
-
-def detail_json(detail: MessageDetail | DeliveryDetail) -> dict[str, object]:
-    """Return the result of ``show``. The payload stays text, so that numbers keep their digits."""
-    message = detail.entry.message
-    delivery: dict[str, object] = {}
-    if isinstance(detail, DeliveryDetail):
-        delivery = {"traceback": detail.entry.traceback, "waits_for": list(detail.waits_for)}
-    return entry_json(detail.entry) | {
-        "headers": dict(message.headers),
-        "payload": message.payload.decode(),
-        **delivery,
-        "timeline": [entry_json(one) for one in detail.timeline],
-    }
-
-
-def print_detail(detail: MessageDetail | DeliveryDetail) -> None:
-    """Print a message and its aggregate's timeline."""
-    message = detail.entry.message
-    headers = {f"header {name}": value for name, value in message.headers.items()}
-    headers = headers or {"headers": "-"}
-    fields = entry_json(detail.entry)
-    if isinstance(detail, DeliveryDetail) and detail.waits_for:
-        fields["waits_for"] = ", ".join(detail.waits_for)
-    print_fields(fields | headers | {"payload": message.payload.decode()})
-    if isinstance(detail, DeliveryDetail) and detail.entry.traceback:
-        print_line()
-        for line in detail.entry.traceback.rstrip().split("\n"):
-            print_line(f"  {line}")
-    print_line()
-    print_line(f"Timeline of {message.aggregate_type} {message.aggregate_id}:")
-    print_entries(detail.timeline)
-
-
 def letter_json(letter: ConsumerDeadLetter) -> dict[str, object]:
     """Return a consumer's dead letter without its payload and headers."""
     return attrs.asdict(letter, filter=attrs.filters.exclude("headers", "payload"))
@@ -301,7 +215,7 @@ def print_letters(letters: Sequence[ConsumerDeadLetter]) -> None:
                 f"{one.aggregate_type} {one.aggregate_id}".strip() or None,
                 one.failed_at,
                 one.attempts,
-                _shortened(one.error or None),
+                shortened(one.error or None),
             ]
             for one in letters
         ],
@@ -344,14 +258,14 @@ def print_timers(entries: Sequence[TimerEntry]) -> None:
     rows = []
     for one in entries:
         event = one.name, one.event_type, f"{one.aggregate_type} {one.aggregate_id}"
-        rows.append([one.id, one.due_at, one.state, one.kind, *event, _shortened(one.last_error)])
+        rows.append([one.id, one.due_at, one.state, one.kind, *event, shortened(one.last_error)])
     print_table(["ID", "DUE", "STATE", "KIND", "NAME", "TYPE", "AGGREGATE", "ERROR"], rows)
 
 
 def print_instances(entries: Sequence[SagaEntry]) -> None:
     """Print one line per saga instance."""
     rows = [
-        [it.saga_type, it.key, it.status, _rounded(it.age), it.handled, _shortened(it.last_error)]
+        [it.saga_type, it.key, it.status, _rounded(it.age), it.handled, shortened(it.last_error)]
         for it in entries
     ]
     print_table(["SAGA", "KEY", "STATUS", "AGE", "EVENTS", "ERROR"], rows)
@@ -372,7 +286,7 @@ def print_instance(detail: SagaDetail) -> None:
         print_timers(detail.timers)
     if detail.failures:
         print_line()
-        rows = [[*attrs.astuple(one)[:-1], _shortened(one.last_error)] for one in detail.failures]
+        rows = [[*attrs.astuple(one)[:-1], shortened(one.last_error)] for one in detail.failures]
         print_table(["GROUP", "MESSAGE", "TYPE", "STATUS", "ATTEMPTS", "ERROR"], rows)
 
 
@@ -382,10 +296,11 @@ def _rounded(age: dt.timedelta) -> dt.timedelta:
 
 def _blocked_cells(one: BlockedAggregate) -> list[object]:
     aggregate = f"{one.aggregate_type} {one.aggregate_id}"
-    return [aggregate, one.waiting, one.message_id, one.status, one.attempts, _shortened(one.error)]
+    return [aggregate, one.waiting, one.message_id, one.status, one.attempts, shortened(one.error)]
 
 
-def _shortened(error: str | None) -> str | None:
+def shortened(error: str | None) -> str | None:
+    """Return an error that fits in a table's cell."""
     error = error and without_preamble(error)
     if error is None or len(error) <= _MAX_ERROR_LENGTH:
         return error

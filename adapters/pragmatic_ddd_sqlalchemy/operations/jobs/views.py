@@ -100,6 +100,15 @@ class JobView:
         """Whether it is done or cancelled for every subscriber."""
         return self.outcome in (Outcome.DONE, Outcome.CANCELLED)
 
+    def of_subscriber(self, name: str) -> "JobView | None":
+        """Return the view with only this subscriber's outcome, or ``None`` if it has none."""
+        for state in self.subscribers:
+            if state.subscriber == name:
+                return attrs.evolve(
+                    self, outcome=state.outcome, error=state.error, subscribers=(state,)
+                )
+        return None
+
 
 @attrs.frozen(kw_only=True)
 class JobPage:

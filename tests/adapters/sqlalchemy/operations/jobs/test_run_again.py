@@ -1,0 +1,70 @@
+"""Running a finished job again."""
+
+import pytest
+
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_sqlalchemy.operations import JobOperations
+from tests.adapters.sqlalchemy.durable.service import TABLES, on_every_database, publish
+from tests.adapters.sqlalchemy.operations.jobs.receipts import Receipts, SendReceipt
+
+
+@on_every_database
+def test_the_copy_has_a_new_id_and_the_same_fields_and_headers(new_engine):
+    request = {"tenant": "acme"}
+    receipts = Receipts(new_engine(), headers=lambda: {"tenant": request["tenant"]})
+    first_id = receipts.enqueue(SendReceipt(order_id=7))
+    receipts.work()
+    request.clear()
+
+    assert receipts.jobs.review_run_again(first_id) == ["audit", "mail"]
+    new_id = receipts.jobs.run_again(first_id, by="ann")
+    receipts.work()
+
+    (first, _), (second, context) = receipts.sent
+    assert (first.event_id, second.event_id, second.order_id) == (first_id, new_id, 7)
+    assert new_id != first_id
+    assert second.aggregate_id == f"no-key:{new_id}"
+    assert context.headers == {
+        "tenant": "acme",
+        "correlation-id": first_id,
+        "causation-id": first_id,
+    }
+    assert receipts.outcomes(new_id) == ("done", {"audit": "done", "mail": "done"})
+
+
+def test_the_copy_keeps_a_chosen_key(receipts):
+    first_id = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=7))
+    receipts.work()
+
+    assert receipts.jobs.find(receipts.jobs.run_again(first_id, by="ann")).key == "ann"
+
+
+def test_what_is_not_a_finished_job_is_refused(receipts, database):
+    outbox = receipts.app.store.table
+    done = receipts.enqueue(SendReceipt(order_id=1))
+    failed = receipts.enqueue(SendReceipt(order_id=-1))
+    erased = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=2))
+    publish(receipts.app, "a1")
+    (event,) = receipts.jobs.search({"label": "a1"}).jobs
+    receipts.work()
+    receipts.app.history.erase("shop.send-receipt", "ann", by="ann", reason="request")
+    waiting = receipts.enqueue(SendReceipt(order_id=3))
+
+    def refusal(message_id, jobs=receipts.jobs):
+        with pytest.raises(SubscriptionError) as raised:
+            jobs.run_again(message_id, by="ann")
+        return str(raised.value)
+
+    assert "replay" in refusal(failed)
+    assert "is waiting" in refusal(waiting)
+    assert "only jobs" in refusal(event.message_id)
+    assert "erased" in refusal(erased)
+    assert "not found" in refusal("unknown")
+    assert "only the application" in refusal(done, JobOperations(receipts.app.subscribers))
+    with database.begin() as connection:
+        connection.execute(TABLES.subscriptions.delete())
+    assert "would be dropped" in refusal(done)
+    with database.begin() as connection:
+        connection.execute(TABLES.deliveries.delete())
+        assert len(connection.execute(outbox.select()).all()) == 5
+    assert "may still be in the broker" in refusal(done)

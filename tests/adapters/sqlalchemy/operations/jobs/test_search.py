@@ -1,0 +1,113 @@
+"""Searching jobs and events by their fields."""
+
+import uuid
+
+import pytest
+
+from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.jobs import search
+from pragmatic_ddd_sqlalchemy.operations.jobs.fields import FieldFilter, parse_fields
+from pragmatic_ddd_sqlalchemy.tables import ERASED
+from tests.adapters.sqlalchemy.durable.service import HOUR, change, on_every_database
+from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
+
+AWKWARD = 'Zoë "100%_" \\ <b>\x1b'
+
+
+def found_ids(jobs, fields, **options):
+    return [view.message_id for view in jobs.search(fields, **options).jobs]
+
+
+@on_every_database
+def test_a_field_finds_its_jobs_at_every_stage_and_no_others(receipts, database, monkeypatch):
+    monkeypatch.setattr(search, "_WINDOW_ROWS", 2)
+    outbox = receipts.app.store.table
+    purged = receipts.enqueue(SendReceipt(order_id=-47, details={"to": ["ann", AWKWARD]}))
+    failed = receipts.enqueue(SendReceipt(order_id=-47))
+    receipts.enqueue(SendReceipt(order_id=-471), SendReceipt(order_id=47))
+    receipts.work()
+    with database.begin() as connection:
+        connection.execute(outbox.delete().where(outbox.c.message_id == purged))
+    waiting = receipts.enqueue(SendReceipt(order_id=-47, details={"to": [AWKWARD]}))
+    receipts.enqueue(SendReceipt(order_id=-47), after=HOUR)
+    (timer,) = receipts.app.timers.search().entries
+    jobs = receipts.jobs
+
+    page = jobs.search({"order_id": -47})
+    assert {view.message_id for view in page.jobs} == {timer.id, waiting, failed, purged}
+    assert (page.next_after, page.stopped_early, page.unreadable) == (None, False, 0)
+    assert set(found_ids(jobs, {"order_id": "-47", "details.to": AWKWARD})) == {waiting, purged}
+    assert found_ids(jobs, {"details.to": "Ann"}) == []
+    assert found_ids(jobs, {"order_id": -47}, where=MessageFilter(event_type="other")) == []
+
+    one_by_one = []
+    page = jobs.search({"order_id": -47}, limit=1)
+    while page.jobs:
+        one_by_one += [view.message_id for view in page.jobs]
+        page = jobs.search({"order_id": -47}, limit=1, after=page.next_after)
+    assert one_by_one == [timer.id, waiting, failed, purged]
+
+
+@pytest.mark.parametrize(
+    "limits",
+    [{"MAX_ROWS": 4, "_WINDOW_ROWS": 2}, {"MAX_CANDIDATES": 4, "_CANDIDATES_PER_FETCH": 2}],
+    ids=["rows", "candidates"],
+)
+def test_a_search_stops_at_its_limit_and_continues(receipts, monkeypatch, limits):
+    for name, value in limits.items():
+        monkeypatch.setattr(search, name, value)
+    wanted = receipts.enqueue(*(SendReceipt(order_id=number) for number in (1, *range(10, 16))))
+
+    first = receipts.jobs.search({"order_id": 1})
+    second = receipts.jobs.search({"order_id": 1}, after=first.next_after)
+
+    assert (first.jobs, first.stopped_early) == ((), True)
+    assert [view.message_id for view in second.jobs] == [wanted]
+    assert (second.stopped_early, second.next_after) == (False, None)
+
+
+@pytest.mark.parametrize(
+    ("payload", "unreadable"),
+    [
+        ('{"$fernet": "gAAAA"}', 1),
+        ('{"key": "1", "nonce": "2", "data": "3"}', 1),
+        ("not JSON", 1),
+        ("[" * 100_000, 1),
+        (ERASED, 0),
+    ],
+    ids=["encrypted", "with a nonce", "invalid", "deep", "erased"],
+)
+def test_unreadable_payloads_are_counted(receipts, database, payload, unreadable):
+    job_id = receipts.enqueue(SendReceipt(order_id=1))
+    change(database, receipts.app.store.table, payload=payload)
+
+    page = receipts.jobs.search({"order_id": 1})
+
+    assert (page.jobs, page.unreadable) == ((), unreadable)
+    assert receipts.jobs.find(job_id).fields is None
+
+
+def test_values_are_compared_as_text():
+    key = uuid.uuid4()
+    document = {"id": str(key), "paid": True, "note": None, "lines": [{"price": 1.5}]}
+
+    assert FieldFilter.of({"id": key, "paid": True, "note": None}).matches(document)
+    assert FieldFilter.of(parse_fields(["paid=true", " lines.price = 1.5"])).matches(document)
+    assert not FieldFilter.of({"paid": 1}).matches(document)
+    assert not FieldFilter.of({"missing": None}).matches(document)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "problem"),
+    [
+        ({"fields": {}}, "1 to 10 fields"),
+        ({"fields": {"id": "x" * 1000}}, "1000 characters"),
+        ({"fields": {"id": ["x"]}}, "expected text"),
+        ({"after": "outbox:x"}, "next_after"),
+        ({"where": MessageFilter(statuses=[OutboxStatus.FAILED])}, "narrowed only by"),
+    ],
+)
+def test_an_invalid_search_is_rejected(receipts, arguments, problem):
+    with pytest.raises((TypeError, ValueError), match=problem):
+        receipts.jobs.search(**{"fields": {"order_id": 1}} | arguments)
