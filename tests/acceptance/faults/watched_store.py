@@ -91,6 +91,7 @@ class WatchedStore(SqlAlchemyOutboxStore):
 
         dialect.do_commit = watched_commit  # type: ignore[method-assign,assignment]
         sa.event.listen(self.engine, "commit", self._before_commit)
+        sa.event.listen(self.engine, "after_cursor_execute", self._after_statement)
         claimer = self._claimer
         self._claimer = _WatchedClaimer(
             claimer.dialect, claimer.transactions, claimer.outages, failpoints=self.failpoints
@@ -192,5 +193,11 @@ class WatchedStore(SqlAlchemyOutboxStore):
             self.diary.claimed(ids, min(one.deadline for one in claimed))
         return claimed
 
+    def _after_statement(self, _: sa.Connection, __: object, statement: str, *___: object) -> None:
+        if statement.lstrip().startswith(("INSERT", "UPDATE", "DELETE")):
+            self._now.has_written = True
+
     def _before_commit(self, connection: sa.Connection) -> None:
-        self._now.is_read_only = reads_only(connection)
+        # On SQLite, maintenance begins as a reader, and takes the write lock only if it is free.
+        has_written = vars(self._now).pop("has_written", False)
+        self._now.is_read_only = reads_only(connection) and not has_written

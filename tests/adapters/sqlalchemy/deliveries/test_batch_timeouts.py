@@ -155,7 +155,8 @@ def test_a_batch_that_times_out_during_commit_is_repeated_only_if_it_was_rolled_
         eventually(lambda: not has_abandoned_handler(app))
 
     first, *repeated = batches
-    assert first == labels
+    # The two aggregates may be stored, and so be claimed, in either order.
+    assert first in (labels, ["b1", "b2", "a1", "a2"])
     assert sorted(label for batch in repeated for label in batch) == (
         [] if is_committed else labels
     )

@@ -1,17 +1,19 @@
 """The outcome of a job or event at every stage."""
 
 import datetime as dt
+import secrets
 
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import JobOperations, SubscriberOperations
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
-    TABLES,
+    an_app,
     change,
     on_every_database,
+    on_postgresql,
     pass_time,
     publish,
 )
@@ -116,13 +118,35 @@ def test_only_the_own_group_counts_unless_none_is_given(shop):
     assert of_all_groups.find("a1").outcome == "failed"
 
 
-def test_a_database_without_the_durable_tables_has_only_the_outbox(receipts, database):
-    job_id = receipts.enqueue(SendReceipt(order_id=1))
-    for table in TABLES:
-        table.drop(database)
-    store = SqlAlchemyOutboxStore(receipts.app.engine, outbox_table(sa.MetaData()))
-    jobs = JobOperations(SubscriberOperations(store))
+def test_a_database_without_the_durable_tables_has_only_the_outbox(new_engine, tmp_path):
+    metadata = sa.MetaData()
+    app = an_app(new_engine(f"sqlite:///{tmp_path}/shop.db"), metadata=metadata, durable=False)
+    metadata.create_all(app.engine)
+    publish(app, "a1")
 
-    assert jobs.find(job_id).outcome == "waiting"
-    assert [view.message_id for view in jobs.search({"order_id": 1}).jobs] == [job_id]
-    store.close()
+    (view,) = app.jobs.search({"label": "a1"}).jobs
+
+    assert (view.outcome, view.subscribers) == ("waiting", ())
+    assert app.jobs.find(view.message_id) == view
+
+
+@on_postgresql
+def test_a_user_who_may_read_only_the_outbox_is_told_no_more(receipts, database, new_engine):
+    job_id = receipts.enqueue(SendReceipt(order_id=-1))
+    receipts.work()
+    role = f"ops_{secrets.token_hex(4)}"
+    schema = sa.inspect(database).default_schema_name
+    with database.begin() as connection:
+        connection.exec_driver_sql(
+            f"CREATE USER {role} PASSWORD '{role}'; GRANT USAGE ON SCHEMA {schema} TO {role}; "
+            f"GRANT SELECT ON outbox_message, durable_timer, durable_delivery TO {role}"
+        )
+    store = SqlAlchemyOutboxStore(new_engine(database.url.set(username=role, password=role)))
+    try:
+        page = JobOperations(SubscriberOperations(store)).search({"order_id": -1})
+    finally:
+        store.close()
+        with database.begin() as connection:
+            connection.exec_driver_sql(f"DROP OWNED BY {role}; DROP USER {role}")
+
+    assert [(view.message_id, view.outcome) for view in page.jobs] == [(job_id, "published")]

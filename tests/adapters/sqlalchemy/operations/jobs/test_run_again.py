@@ -9,12 +9,13 @@ from tests.adapters.sqlalchemy.operations.jobs.receipts import Receipts, SendRec
 
 
 @on_every_database
-def test_the_copy_has_a_new_id_and_the_same_fields_and_headers(new_engine):
-    request = {"tenant": "acme"}
-    receipts = Receipts(new_engine(), headers=lambda: {"tenant": request["tenant"]})
+def test_the_copy_has_a_new_id_and_the_same_fields_and_headers(new_engine, request):
+    current = {"tenant": "acme"}
+    receipts = Receipts(new_engine(), headers=lambda: {"tenant": current["tenant"]})
+    request.addfinalizer(receipts.app.store.close)
     first_id = receipts.enqueue(SendReceipt(order_id=7))
     receipts.work()
-    request.clear()
+    current.clear()
 
     assert receipts.jobs.review_run_again(first_id) == ["audit", "mail"]
     new_id = receipts.jobs.run_again(first_id, by="ann")
