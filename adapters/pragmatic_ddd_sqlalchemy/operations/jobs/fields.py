@@ -17,6 +17,7 @@ _MAX_SUMMARY_LENGTH = 80
 _MAX_VALUE_LENGTH = 40
 _MAX_CONDITIONS = 10
 _MAX_CONDITION_LENGTH = 1000
+_WHITESPACE = " \t\n\r"
 # No JSON encoder escapes these characters, so they appear in a payload as they were typed.
 _UNESCAPED = re.compile(r"[\w .:@-]+", re.ASCII)
 
@@ -93,7 +94,7 @@ class FieldFilter:
 
         It uses no JSON function, because those fail on a single invalid payload.
         """
-        may_match = [payload.like(_pattern(name, value)) for name, value in self.values.items()]
+        may_match = [_may_have(payload, name, value) for name, value in self.values.items()]
         may_be_unreadable = payload.not_like('%"event_id"%') & (payload != ERASED)
         return sa.and_(*may_match) | may_be_unreadable
 
@@ -115,10 +116,16 @@ def _searched_text(name: str, value: object) -> str:
     )
 
 
-def _pattern(name: str, value: str) -> str:
-    """The value follows the name, which keeps digits in the ids and times from matching."""
-    key = name.rpartition(".")[2]
-    return f"%{_longest_unescaped(key)}%{_longest_unescaped(value)}%"
+def _may_have(payload: sa.ColumnElement[str], name: str, value: str) -> sa.ColumnElement[bool]:
+    """The value follows the name, which keeps the digits of ids and times from matching."""
+    start = f"%{_longest_unescaped(name.rpartition('.')[2])}%"
+    contains = payload.like(f"{start}{_longest_unescaped(value)}%")
+    if not (value.isascii() and value.isdigit()):
+        return contains
+    # A short number is part of many longer ones.
+    begins = (payload.like(f"{start}{before}{value}%") for before in f':[,"{_WHITESPACE}')
+    ends = (payload.like(f"{start}{value}{after}%") for after in f'}}],"{_WHITESPACE}')
+    return contains & sa.or_(*begins) & sa.or_(*ends)
 
 
 def _longest_unescaped(text: str) -> str:

@@ -267,6 +267,33 @@ def test_a_notification_that_outlasts_the_shutdown_closes_its_connection(
     eventually(lambda: not sessions_named(database, name) and not notification_threads())
 
 
+def test_the_steps_of_a_shutdown_share_one_wait_for_a_hanging_notification(new_engine, monkeypatch):
+    is_sending = threading.Event()
+    may_send = threading.Event()
+    deadlines = []
+    close = notifications.Notifier.close
+
+    def hang(*_):
+        is_sending.set()
+        may_send.wait(PATIENCE.total_seconds())
+
+    def close_and_record(self):
+        close(self)
+        deadlines.append(self._close_by)
+
+    monkeypatch.setattr(PostgreSqlNotifications, "notify", hang)
+    monkeypatch.setattr(notifications, "CLOSE_SECONDS", 0.01)
+    monkeypatch.setattr(notifications.Notifier, "close", close_and_record)
+    with a_service(new_engine(), roles="write") as web:
+        publish(web, "a1")
+        eventually(is_sending.is_set)
+    may_send.set()
+    eventually(lambda: not notification_threads())
+
+    assert len(deadlines) > 1
+    assert len(set(deadlines)) == 1
+
+
 def test_an_async_writer_notifies_before_its_shutdown_ends(database, received):
     async def write():
         engine = create_async_engine(database.url.set(drivername="postgresql+asyncpg"))

@@ -1,5 +1,6 @@
 """Searching jobs and events by their fields."""
 
+import json
 import uuid
 
 import pytest
@@ -38,6 +39,7 @@ def test_a_field_finds_its_jobs_at_every_stage_and_no_others(receipts, database,
     assert {view.message_id for view in page.jobs} == {timer.id, waiting, failed, purged}
     assert (page.next_after, page.stopped_early, page.unreadable) == (None, False, 0)
     assert set(found_ids(jobs, {"order_id": "-47", "details.to": AWKWARD})) == {waiting, purged}
+    assert len(found_ids(jobs, {"order_id": 47})) == 1
     assert found_ids(jobs, {"details.to": "Ann"}) == []
     assert found_ids(jobs, {"order_id": -47}, where=MessageFilter(event_type="other")) == []
 
@@ -57,7 +59,9 @@ def test_a_field_finds_its_jobs_at_every_stage_and_no_others(receipts, database,
 def test_a_search_stops_at_its_limit_and_continues(receipts, monkeypatch, limits):
     for name, value in limits.items():
         monkeypatch.setattr(search, name, value)
-    wanted = receipts.enqueue(*(SendReceipt(order_id=number) for number in (1, *range(10, 16))))
+    wanted = receipts.enqueue(
+        *(SendReceipt(order_id=number) for number in (1, *range(101, 161, 10)))
+    )
 
     first = receipts.jobs.search({"order_id": 1})
     second = receipts.jobs.search({"order_id": 1}, after=first.next_after)
@@ -86,6 +90,24 @@ def test_unreadable_payloads_are_counted(receipts, database, payload, unreadable
 
     assert (page.jobs, page.unreadable) == ((), unreadable)
     assert receipts.jobs.find(job_id).fields is None
+
+
+@pytest.mark.parametrize("indent", [None, 2, "\t"])
+@pytest.mark.parametrize("value", [7, "7", [7], [1, 7, 1]], ids=repr)
+def test_a_number_is_found_however_the_json_is_laid_out(receipts, database, value, indent):
+    job_id = receipts.enqueue(SendReceipt(order_id=1))
+    payload = json.dumps({"event_id": job_id, "order_id": value}, indent=indent)
+    change(database, receipts.app.store.table, payload=payload)
+
+    assert found_ids(receipts.jobs, {"order_id": 7}) == [job_id]
+
+
+def test_longer_numbers_do_not_use_up_the_limit(receipts, monkeypatch):
+    monkeypatch.setattr(search, "MAX_CANDIDATES", 2)
+    monkeypatch.setattr(search, "_CANDIDATES_PER_FETCH", 2)
+    wanted = receipts.enqueue(*(SendReceipt(order_id=number) for number in (7, 17, 27, 71, 72)))
+
+    assert found_ids(receipts.jobs, {"order_id": 7}) == [wanted]
 
 
 def test_values_are_compared_as_text():
