@@ -141,7 +141,7 @@ def show(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Show what has happened to a job or event, for each durable subscriber."""
+    """Show what has happened to a job or event."""
     detail: MessageDetail | DeliveryDetail | None
     with opened(app, database, table) as target:
         group = _group_of(target, subscriber, group)

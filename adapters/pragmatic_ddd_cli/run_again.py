@@ -18,7 +18,7 @@ def run_again(
     database: Annotated[str | None, typer.Option(hidden=True)] = None,
     as_json: options.Json = False,
 ) -> None:
-    """Run a finished job again, under a new id. Needs --app."""
+    """Run a finished job again, under a new id."""
     new_id = None
     with opened(app, database, None) as target:
         jobs = target.jobs()

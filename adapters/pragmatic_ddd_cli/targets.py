@@ -139,7 +139,7 @@ class Target:
             if names := self.subscribers().with_dead_letters():
                 print_remark(
                     f"not included: the dead letters of durable subscribers ({', '.join(names)}); "
-                    "pass --subscriber NAME to `pragmatic-ddd list`, `show`, `replay` or `skip`"
+                    "pass --subscriber NAME to `pragmatic-ddd list`, `replay` or `skip`"
                 )
 
     def transaction(self, work: Callable[[sa.Connection], T]) -> T:

@@ -89,9 +89,10 @@ def test_commands_mention_dead_letters_and_pauses_that_they_do_not_cover(run, sh
     assert "--subscriber" not in run("list").err
     shop.fail("a1")
 
-    for command in ("list --status failed", "replay --all", "skip --all --reason x", "show a1"):
+    for command in ("list --status failed", "replay --all", "skip --all --reason x"):
         assert "(ship); pass --subscriber" in run(command).err
     assert "(ship); pass --subscriber" in run(f"dead-letters list {app_option}").err
+    assert run("show a1 --json").json["outcome"] == "failed"
     assert run("status").out.startswith("Outbox\n")
     assert run("replay a1 --subscriber ship --dry-run").err == ""
     shop.ship.pause()
