@@ -83,6 +83,7 @@ class Administration:
     def job_declarations(self) -> JobDeclarations:
         return JobDeclarations(
             encoding=self.wiring.outbox.encoding,
+            event_classes=self.wiring.messaging.events,
             subscribers_of=lambda job: [
                 subscription.name for subscription in self.subscriptions.of_event(job)
             ],

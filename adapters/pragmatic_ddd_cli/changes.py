@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.tables import ERASED
 Advance = Callable[[int], None]
 
 _RELEASES = " Later events and dependent subscribers will run without them. This cannot be undone."
+_NOT_STORED_YET = "for a job that is scheduled or in the outbox, run `pragmatic-ddd cancel`"
 
 
 @attrs.frozen
@@ -73,7 +74,7 @@ class BulkChange:
     def run(
         self,
         matched: int,
-        noun: str,
+        noun: str | Callable[[int], str],
         change: Callable[[Advance], int],
         *,
         details: Mapping[str, object] | None = None,
@@ -82,15 +83,21 @@ class BulkChange:
         releases_dependents: bool = False,
         even_if_empty: bool = False,
     ) -> int:
-        """Change the ``matched`` rows that ``noun`` describes; print and return their number."""
+        """Change the ``matched`` rows, and print and return the number of those changed.
+
+        ``noun`` describes the rows, or is a function that describes a number of them. ``change``
+        may add its results to ``details``.
+        """
+        describe = noun if callable(noun) else lambda count: f"{count} {noun}"
+        times = {}
         if cutoff:
             print_remark(f"cutoff: {cutoff}")
-            details = {**(details or {}), "since": cutoff.since, "until": cutoff.until}
+            times = {"since": cutoff.since, "until": cutoff.until}
         changed = 0
         if (matched or even_if_empty) and not self.dry_run:
             if not self.is_confirmed:
                 effect = _RELEASES if releases_dependents and matched else ""
-                confirm(f"{self.verb.capitalize()} {matched} {noun}?{effect}")
+                confirm(f"{self.verb.capitalize()} {describe(matched)}?{effect}")
             advice = f"finished batches are committed; to continue, {to_continue}"
             try:
                 with progress_bar(self.verb, matched) as advance:
@@ -101,11 +108,11 @@ class BulkChange:
                 raise CommandError(f"{error}; {advice}") from error
         if self.as_json:
             result = {"matched": matched, "changed": changed, "dry_run": self.dry_run}
-            print_json({**result, **(details or {})})
+            print_json({**result, **(details or {}), **times})
         elif self.dry_run:
-            print_line(f"would {self.verb} {matched} {noun}")
+            print_line(f"would {self.verb} {describe(matched)}")
         else:
-            print_line(f"{self.participle} {changed} {noun}")
+            print_line(f"{self.participle} {describe(changed)}")
         return changed
 
     def on_dead_letters(
@@ -161,6 +168,8 @@ class BulkChange:
         for message_id in dict.fromkeys(message_ids or ()):
             if (entry := subscriber.find(message_id)) is None:
                 ignored[message_id] = f"was not found for subscriber {subscriber.name}"
+                if is_skip:
+                    ignored[message_id] += f"; {_NOT_STORED_YET}"
             elif entry.status not in accepted:
                 ignored[message_id] = f"is {entry.status}, not {expected}"
             else:
@@ -190,6 +199,11 @@ class BulkChange:
                 "try again, if necessary after `pragmatic-ddd subscribers pause`"
             )
         return code
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a number with a noun that has a regular plural."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def check_selection(
@@ -225,6 +239,8 @@ def _ignored(
         elif entry.status is OutboxStatus.PENDING:
             due = entry.due_at.isoformat(timespec="seconds")
             reasons[message_id] = f"is not a dead letter: it is PENDING, and due at {due}"
+            if entry.message.aggregate_type == entry.message.event_type:
+                reasons[message_id] += "; to drop a waiting job, run `pragmatic-ddd cancel`"
         elif entry.status is OutboxStatus.SENT:
             reasons[message_id] = (
                 "is SENT, not FAILED; if it failed in a durable subscriber, pass --subscriber "

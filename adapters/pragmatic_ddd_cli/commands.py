@@ -31,6 +31,7 @@ from pragmatic_ddd_cli import (
     topics,
 )
 from pragmatic_ddd_cli.advice import with_command_line_fix
+from pragmatic_ddd_cli.cancel import cancel
 from pragmatic_ddd_cli.changes import Advance, BulkChange, Cutoff
 from pragmatic_ddd_cli.console import console
 from pragmatic_ddd_cli.doctor import doctor
@@ -89,6 +90,7 @@ _cli.command()(show)
 _cli.command()(replay)
 _cli.command()(skip)
 _cli.command()(run_again)
+_cli.command()(cancel)
 
 
 # Building the parser takes longer than most commands, and a test suite runs many in one process.

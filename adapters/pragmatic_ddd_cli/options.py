@@ -6,9 +6,10 @@ from typing import Annotated
 
 import typer
 
+from pragmatic_ddd.application.arguments import check_non_blank
 from pragmatic_ddd.application.configuration.setting_types import duration, may_mean_months
 from pragmatic_ddd_cli.targets import APP_VARIABLE, DATABASE_VARIABLE
-from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_remark
+from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, login_name, print_remark
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.cursors import position_of
 from pragmatic_ddd_sqlalchemy.operations.filters import parse_instant
@@ -48,6 +49,8 @@ Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Report what would change, and stop.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 Limit = Annotated[int, typer.Option("--limit", min=1, max=10_000, help="The most rows to print.")]
+Reason = Annotated[str, typer.Option("--reason", help="The reason, which is stored in each row.")]
+By = Annotated[str | None, typer.Option("--by", help="The operator. Default: the login name.")]
 MessageIds = Annotated[list[str] | None, typer.Argument(metavar="[MESSAGE_ID]...")]
 All = Annotated[bool, typer.Option("--all", help="Select every dead letter.")]
 EventType = Annotated[str | None, typer.Option("--type", help="Filter by event name.")]
@@ -79,6 +82,17 @@ After = Annotated[
     str | None,
     typer.Option(metavar="CURSOR", callback=_checked_cursor, help="Continue after a page."),
 ]
+
+
+def checked_operator(by: str | None, reason: str) -> str:
+    """Return the operator's name, or raise ``CommandError`` if it or the reason is blank."""
+    operator = login_name() if by is None else by
+    try:
+        check_non_blank("--by", operator)
+        check_non_blank("--reason", reason)
+    except ValueError as problem:
+        raise CommandError(str(problem), USAGE_ERROR) from None
+    return operator
 
 
 def check_unit(option: str, text: str, *, deletes: bool = False) -> None:

@@ -1,28 +1,19 @@
 """The ``replay`` and ``skip`` commands."""
 
+import contextlib
 import functools
+from collections.abc import Sequence
 from typing import Annotated
 
 import typer
 
-from pragmatic_ddd.application.arguments import check_non_blank
-from pragmatic_ddd_cli import (
-    known_names,
-    options,
-)
-from pragmatic_ddd_cli.changes import BulkChange
-from pragmatic_ddd_cli.targets import (
-    opened,
-)
-from pragmatic_ddd_cli.terminal import (
-    USAGE_ERROR,
-    CommandError,
-    login_name,
-    print_remark,
-)
-from pragmatic_ddd_sqlalchemy.operations import (
-    DeliveryOperations,
-)
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_cli import known_names, options
+from pragmatic_ddd_cli.changes import Advance, BulkChange, check_selection, counted
+from pragmatic_ddd_cli.targets import Target, opened
+from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_remark
+from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, MessageFilter, OutboxOperations
 
 
 def replay(
@@ -96,8 +87,8 @@ def skip(
     *,
     subscriber: options.Subscriber = None,
     group: options.Group = None,
-    reason: Annotated[str, typer.Option(help="The reason, which is stored in each row.")],
-    by: Annotated[str | None, typer.Option(help="The operator. Default: the login name.")] = None,
+    reason: options.Reason,
+    by: options.By = None,
     select_all: options.All = False,
     event_type: options.EventType = None,
     aggregate_type: options.AggregateType = None,
@@ -115,26 +106,31 @@ def skip(
     """Abandon FAILED messages to unblock their aggregates.
 
     With --subscriber, an id may also name a retrying, pending or running event. Ending a running
-    handler takes up to a third of durable.lease.
+    handler takes up to a third of durable.lease. To drop waiting jobs by filter, use `cancel`.
     """
-    actor = login_name() if by is None else by
-    try:
-        check_non_blank("--by", actor)
-        check_non_blank("--reason", reason)
-    except ValueError as problem:
-        raise CommandError(str(problem), USAGE_ERROR) from None
+    actor = options.checked_operator(by, reason)
     change = BulkChange("skip", "skipped", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:
         operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
         where = options.filter_of(operations.database_time, keys, since, until, deletes=True)
         source = target.messages(subscriber, group)
         on_no_match = functools.partial(known_names.mention_for_messages, where, target, source)
+        check_selection("skip", message_ids, where, select_all=select_all)
+        if not message_ids:
+            _mention_waiting_jobs(target, source, where)
         if isinstance(source, DeliveryOperations):
+
+            def skip_deliveries(ids: Sequence[str], advance: Advance) -> int:
+                running = source._running(ids) if message_ids else []  # noqa: SLF001
+                count = source.skip(
+                    ids, by=actor, reason=reason, only_failed=not message_ids, on_progress=advance
+                )
+                _mention_ended_calls(source, running)
+                return count
+
             return change.on_deliveries(
                 source,
-                lambda ids, done: source.skip(
-                    ids, by=actor, reason=reason, only_failed=not message_ids, on_progress=done
-                ),
+                skip_deliveries,
                 message_ids=message_ids,
                 where=where,
                 select_all=select_all,
@@ -148,3 +144,30 @@ def skip(
             select_all=select_all,
             on_no_match=on_no_match,
         )
+
+
+def _mention_waiting_jobs(
+    target: Target, source: OutboxOperations | DeliveryOperations, where: MessageFilter
+) -> None:
+    """Count the jobs that match the filter of ``skip``, but are not dead letters."""
+    with contextlib.suppress(OutboxStoreError):  # a remark must not fail the command
+        if isinstance(source, DeliveryOperations):
+            jobs = source._waiting_jobs(where)  # noqa: SLF001
+        else:
+            jobs = target.subscribers()._waiting_jobs(where)  # noqa: SLF001
+        if count := (jobs.scheduled + jobs.unsent + jobs.stored).total():
+            print_remark(
+                f"not included: {counted(count, 'waiting job')}, because skip selects only dead "
+                "letters; to drop waiting jobs, run `pragmatic-ddd cancel` with the same options"
+            )
+
+
+def _mention_ended_calls(subscriber: DeliveryOperations, running: Sequence[str]) -> None:
+    for message_id in running:
+        entry = subscriber.find(message_id)
+        if entry is not None and entry.status is DeliveryStatus.SKIPPED:
+            print_remark(
+                f"warning: event {message_id} was running. An `async def` handler is cancelled, "
+                "but a plain `def` handler keeps running until it returns. Its transaction is "
+                "rolled back, but its other side effects still happen"
+            )

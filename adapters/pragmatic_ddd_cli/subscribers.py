@@ -1,15 +1,27 @@
 """The ``subscribers`` commands. Their docstrings are the help text."""
 
+import shlex
+from collections.abc import Iterator
 from typing import Annotated
 
+import sqlalchemy as sa
 import typer
 
+from pragmatic_ddd.application.log_lines import describe_error
+from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_cli import moves, options
-from pragmatic_ddd_cli.changes import BulkChange
+from pragmatic_ddd_cli.advice import with_command_line_fix, with_target
+from pragmatic_ddd_cli.changes import BulkChange, counted
 from pragmatic_ddd_cli.rebuild import rebuild
-from pragmatic_ddd_cli.targets import opened
-from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_json, print_line
-from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations
+from pragmatic_ddd_cli.targets import Target, opened
+from pragmatic_ddd_cli.terminal import (
+    USAGE_ERROR,
+    CommandError,
+    print_json,
+    print_line,
+    print_remark,
+)
+from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, MessageFilter
 
 cli = typer.Typer(
     help="Pause, resume, rename or remove durable subscribers.", rich_markup_mode=None
@@ -76,6 +88,11 @@ def remove(
             count = subscriber.remove(event_type=event_type, dry_run=True)
         except ValueError as problem:
             raise CommandError(str(problem), USAGE_ERROR) from None
+        except SubscriptionError as problem:
+            text = with_command_line_fix(describe_error(problem), problem)
+            raise CommandError(with_target(text, app, database)) from None
+        for remark in _what_remains(target, subscriber, event_type):
+            print_remark(with_target(remark, app, database))
         what = f"subscriber {name} in group {subscriber.group}"
         scope = "registration" if event_type is None else f"subscription to {event_type}"
         change.run(
@@ -91,6 +108,31 @@ def remove(
 cli.command()(rebuild)
 cli.command()(moves.rename)
 cli.command()(moves.move)
+
+
+def _what_remains(
+    target: Target, subscriber: DeliveryOperations, event_type: str | None
+) -> Iterator[str]:
+    """Describe what a removal does not drop, and what could then run."""
+    subscriptions = target.subscribers().tables.subscriptions
+    query = sa.select(*subscriptions.c["consumer_group", "subscriber", "event_type"])
+    rows = target.transaction(lambda connection: connection.execute(query).all())
+    own_key = subscriber.group, subscriber.name
+    own_types = {name for *key, name in rows if tuple(key) == own_key}
+    shared_types = {name for *key, name in rows if tuple(key) != own_key}
+    jobs = subscriber._waiting_jobs(MessageFilter(event_type=event_type))  # noqa: SLF001
+    for name, count in sorted((jobs.scheduled + jobs.unsent).items()):
+        advice = f"to drop them, run `pragmatic-ddd cancel --type {shlex.quote(name)} --reason ...`"
+        yield (
+            f"not included: {counted(count, 'job')} of {name} in timers or in the outbox, which a "
+            f"worker that declares {subscriber.name} would still run; "
+            + ("another subscriber needs them" if name in shared_types else advice)
+        )
+    if subscriber.is_paused_by_operator() and (event_type is None or own_types <= {event_type}):
+        yield (
+            f"warning: the removal also ends the pause of {subscriber.name}: a worker that "
+            "declares it will register it again, and run its new events"
+        )
 
 
 def _print(subscriber: DeliveryOperations, *, is_paused: bool, as_json: bool) -> None:

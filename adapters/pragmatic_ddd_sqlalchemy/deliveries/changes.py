@@ -6,7 +6,7 @@ No statement waits for a lock. What another transaction holds is tried again in 
 import datetime as dt
 import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 import sqlalchemy as sa
@@ -100,31 +100,13 @@ class DeliveryChanges:
 
     def skip(self, note: str, rows: Sequence[DeliveryReference], *, only_failed: bool) -> int:
         """Make deliveries SKIPPED. They keep their payload until the purge."""
-        statuses = BLOCKING if only_failed else UNFINISHED
+        if only_failed:
+            return self._skip(note, rows, BLOCKING, None)
+        return self._skip(note, rows, UNFINISHED, ClaimRevocation(self._tables, self._queues))
 
-        def change(
-            connection: sa.Connection, now: dt.datetime, locked: list[_LockedDelivery]
-        ) -> list[_LockedDelivery]:
-            skipped = [row for row in locked if row["status"] in statuses]
-            changes = [
-                {
-                    "id": row["id"],
-                    "status": DeliveryStatus.SKIPPED.value,
-                    "seq": None,
-                    "status_at": time_text(connection, now),
-                    "last_error": truncated(
-                        f"{note}; {row['last_error']}" if row["last_error"] else note,
-                        MAX_ERROR_LENGTH,
-                    ),
-                }
-                for row in skipped
-            ]
-            self._sql.update("status seq status_at last_error").execute(connection, changes)
-            self._delete_timers(connection, skipped)
-            return skipped
-
-        revocation = None if only_failed else ClaimRevocation(self._tables, self._queues)
-        return self._run(change, rows, wakes_dependents=True, revocation=revocation)
+    def skip_unclaimed(self, note: str, rows: Sequence[DeliveryReference]) -> int:
+        """Like ``skip``, but leave the deliveries that a process has claimed."""
+        return self._skip(note, rows, UNFINISHED, None)
 
     def delete(self, rows: Sequence[DeliveryReference]) -> int:
         """Delete unfinished deliveries."""
@@ -147,6 +129,36 @@ class DeliveryChanges:
             return len(finished)
 
         return self._transactions.write(delete)
+
+    def _skip(
+        self,
+        note: str,
+        rows: Sequence[DeliveryReference],
+        statuses: Collection[str],
+        revocation: ClaimRevocation | None,
+    ) -> int:
+        def change(
+            connection: sa.Connection, now: dt.datetime, locked: list[_LockedDelivery]
+        ) -> list[_LockedDelivery]:
+            skipped = [row for row in locked if row["status"] in statuses]
+            changes = [
+                {
+                    "id": row["id"],
+                    "status": DeliveryStatus.SKIPPED.value,
+                    "seq": None,
+                    "status_at": time_text(connection, now),
+                    "last_error": truncated(
+                        f"{note}; {row['last_error']}" if row["last_error"] else note,
+                        MAX_ERROR_LENGTH,
+                    ),
+                }
+                for row in skipped
+            ]
+            self._sql.update("status seq status_at last_error").execute(connection, changes)
+            self._delete_timers(connection, skipped)
+            return skipped
+
+        return self._run(change, rows, wakes_dependents=True, revocation=revocation)
 
     def _find_again(
         self, connection: sa.Connection, rows: Sequence[DeliveryReference]

@@ -16,6 +16,7 @@ from pragmatic_ddd_sqlalchemy.operations.history.timeline import (
     TimelineDelivery,
     TimelineEvent,
 )
+from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import CancelReport, NotCancelled
 from pragmatic_ddd_sqlalchemy.operations.jobs.job_operations import JobOperations
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import (
     JobPage,
@@ -59,6 +60,7 @@ from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelPhase, ReadMode
 __all__ = [
     "ActivityInterval",
     "BlockedAggregate",
+    "CancelReport",
     "CheckResult",
     "DatabaseChecks",
     "DeadLetterSummary",
@@ -76,6 +78,7 @@ __all__ = [
     "MessageDetail",
     "MessageFilter",
     "MessagePage",
+    "NotCancelled",
     "OutboxOperations",
     "Outcome",
     "ReadModelOperations",

@@ -3,6 +3,7 @@
 import datetime as dt
 import functools
 import logging
+import shlex
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, TypedDict
@@ -41,7 +42,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.errors import is_database_locked
 from pragmatic_ddd_sqlalchemy.operations.error_groups import DeadLetterSummary
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
-from pragmatic_ddd_sqlalchemy.operations.held_aggregates import held_aggregates
+from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate, held_aggregates
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     SERVED_WITHIN,
@@ -50,6 +51,7 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     known_subscribers,
     subscriber_statuses,
 )
+from pragmatic_ddd_sqlalchemy.operations.waiting_jobs import WaitingJobs, count_waiting_jobs
 from pragmatic_ddd_sqlalchemy.read_models.states import (
     ReadModelStatus,
     cancel_failed_load,
@@ -209,6 +211,11 @@ class SubscriberOperations:
             raise SubscriptionError(f"{scope} has no durable subscriber {name!r}; it has {names}")
         sql = SubscriberSql(self.tables, groups[0], name)
         return DeliveryOperations(self._transactions, sql, self.batch_size)
+
+    def _waiting_jobs(self, where: MessageFilter) -> WaitingJobs:
+        """Count the matching jobs that have neither failed nor finished."""
+        count = functools.partial(count_waiting_jobs, self.store.table, self.tables, where, None)
+        return self._transactions.read(count)
 
     def _known(
         self, statuses: Collection[str], *, registered: bool = True
@@ -418,7 +425,8 @@ class DeliveryOperations:
 
         Raises:
             SubscriptionError: A process has served it in the last 30 seconds or has claimed one
-                of the deliveries, or it does not subscribe to ``event_type``.
+                of the deliveries, it does not subscribe to ``event_type``, or it is paused and the
+                outbox still holds jobs for it.
         """
         where = MessageFilter(event_type=event_type)
         columns = self._table.c
@@ -433,6 +441,7 @@ class DeliveryOperations:
                 f"subscriber {self.name!r} does not subscribe to {event_type!r}; it subscribes to "
                 + (", ".join(sorted(registered)) or "nothing")
             )
+        self._check_no_unsent_jobs(where)
         if dry_run:
             return total
 
@@ -459,6 +468,38 @@ class DeliveryOperations:
         dropped += sweep(unfinished, drop)
         _logger.info("removed subscriber %r from %s", self.name, event_type or "all events")
         return dropped
+
+    def _waiting_jobs(self, where: MessageFilter) -> WaitingJobs:
+        """Count its matching jobs that have neither failed nor finished."""
+        outbox = self._transactions.table
+        count = functools.partial(count_waiting_jobs, outbox, self._sql.tables, where, self._sql)
+        return self._transactions.read(count)
+
+    def _running(self, message_ids: Collection[str]) -> list[str]:
+        """Return those of these events that are first in a process's claim."""
+
+        def read(connection: sa.Connection) -> list[HeldAggregate]:
+            tables = self._sql.tables
+            now = self._subscriptions.read(connection).now
+            own = self._sql.owns(tables.queues)
+            return held_aggregates(connection, tables, own, now, SLOW_HANDLER_THRESHOLD)
+
+        held = {call.message_id for call in self._transactions.read(read) if not call.is_expired}
+        return [message_id for message_id in message_ids if message_id in held]
+
+    def _check_no_unsent_jobs(self, where: MessageFilter) -> None:
+        """A removal may end the pause, so the jobs that it cannot reach would run."""
+        if not self.is_paused_by_operator():
+            return
+        if count := self._waiting_jobs(where).unsent.total():
+            words = ["pragmatic-ddd", "cancel", "--subscriber", self.name, "--group", self.group]
+            words += ["--all"] if where.event_type is None else ["--type", where.event_type]
+            fix = "cancel them first with app.jobs.cancel"
+            raise SubscriptionError(
+                f"the outbox still holds {count} job(s) of the paused subscriber {self.name!r}, "
+                f"which could run after the removal: {fix}. If another subscriber needs them, run "
+                "a worker until it has relayed them instead"
+            ).with_fix(fix, command_line=f"first run `{shlex.join(words)} --reason ...`")
 
     def _claiming_processes(self, connection: sa.Connection) -> str:
         """Name the processes that hold an aggregate, for any subscriber."""

@@ -7,17 +7,19 @@ need not scan them. Replaying or skipping the dead letter *wakes* them.
 import datetime as dt
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, TypedDict
 
 import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_non_blank, checked_ids
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.rows import Row, as_json, distinct_keys, truncated
 from pragmatic_ddd_sqlalchemy.sql import Sql
+from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.store.archives import ArchiveGuard
 from pragmatic_ddd_sqlalchemy.tables import ERASED, MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions, back_off
@@ -33,6 +35,18 @@ _MAX_WAKE_ATTEMPTS = 8
 
 # Below the drivers' parameter limits, and the 1,000 values at which MariaDB rewrites an IN list.
 _ARCHIVED_PER_STATEMENT = 500
+
+
+class _UnsentRow(TypedDict):
+    id: int
+    message_id: str
+    aggregate_type: str
+    aggregate_id: str
+    status: str
+    claim_token: str | None
+    last_error: str | None
+    receipt: str | None
+    is_due: bool
 
 
 @attrs.frozen
@@ -101,6 +115,44 @@ class Maintenance:
             {"note": note, "length": MAX_ERROR_LENGTH},
             also_skipped=False,
         )
+
+    def skip_unclaimed(self, ids: Sequence[int], note: str) -> list[str]:
+        """Set unsent rows to SKIPPED, unless they are locked or their claim is valid.
+
+        Returns:
+            The message ids of the skipped rows that an earlier attempt may have sent.
+        """
+        lock = BatchSql(self.transactions.table).select(
+            _UnsentRow,
+            by="id",
+            skip_locked=True,
+            computed={"is_due": lambda backend: f"t.due_at <= {backend.syntax.now}"},
+        )
+        parameters = {"note": truncated(note, MAX_ERROR_LENGTH), "length": MAX_ERROR_LENGTH}
+
+        def work(connection: sa.Connection) -> list[_UnsentRow]:
+            rows = [
+                row
+                for row in lock.fetch(connection, [{"id": row_id} for row_id in ids])
+                if row["status"] not in (OutboxStatus.SENT, OutboxStatus.SKIPPED)
+                and (row["claim_token"] is None or row["is_due"])
+            ]
+            if rows:
+                batch = as_json(sorted(row["id"] for row in rows))
+                self.statements.skip.execute(connection, {**parameters, "batch": batch})
+            if blocked := _blocked_aggregates(rows):
+                self._wake(connection, blocked)
+            return rows
+
+        rows = self.transactions.write(work)
+        if blocked := _blocked_aggregates(rows):
+            self._wake_the_rest(blocked)
+        # A replay resets the failures, but keeps the error.
+        return [
+            row["message_id"]
+            for row in rows
+            if row["claim_token"] or row["last_error"] or row["receipt"]
+        ]
 
     def _park(self, connection: sa.Connection) -> int:
         """Park due rows that a dead letter blocks, while holding a lock on that dead letter.
@@ -222,6 +274,12 @@ def _copy(connection: sa.Connection, outbox: sa.Table, archive: sa.Table, ids: l
     copy = archive.insert().from_select(names, rows.where(is_chosen))
     for start in range(0, len(ids), _ARCHIVED_PER_STATEMENT):
         connection.execute(copy, {"ids": ids[start : start + _ARCHIVED_PER_STATEMENT]})
+
+
+def _blocked_aggregates(rows: Sequence[_UnsentRow]) -> list[dict[str, Any]]:
+    """Return the aggregates of the dead letters, since only those have parked rows."""
+    dead = [row for row in rows if row["status"] == OutboxStatus.FAILED]
+    return _aggregates([(row["id"], row["aggregate_type"], row["aggregate_id"]) for row in dead])
 
 
 def _aggregates(rows: Sequence[Row]) -> list[dict[str, Any]]:

@@ -392,6 +392,12 @@ class SqlAlchemyOutboxStore:
             self.notify_relays()
         return skipped
 
+    def _skip_unclaimed(self, ids: Sequence[int], note: str) -> list[str]:
+        """See ``Maintenance.skip_unclaimed``."""
+        in_doubt = self._maintenance.skip_unclaimed(ids, note)
+        self.notify_relays()
+        return in_doubt
+
     def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
         check_type("older_than", older_than, dt.timedelta)
         check_count("batch_size", batch_size)

@@ -1,5 +1,6 @@
 """The operator's view of jobs and events, on which the command line and the console are built."""
 
+import datetime as dt
 import functools
 import logging
 from collections.abc import Callable, Iterable, Mapping
@@ -18,11 +19,14 @@ from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.errors import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import DEFAULT_TIMEOUT, JobCancellation
+from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import CancelReport
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import FieldFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.outcomes import OutcomeReader
 from pragmatic_ddd_sqlalchemy.operations.jobs.repetition import JobDeclarations, check_finished
 from pragmatic_ddd_sqlalchemy.operations.jobs.search import FieldSearch
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobPage, JobView
+from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys
@@ -174,6 +178,46 @@ class JobOperations:
         self._transactions.write(lambda connection: store.store_in(connection, [copy]))
         _logger.info("%r enqueued job %r again as %s", by, message_id, copy.message_id)
         return copy.message_id
+
+    def cancel(
+        self,
+        jobs: MessageFilter | Iterable[str],
+        *,
+        by: str,
+        reason: str,
+        subscriber: str | None = None,
+        dry_run: bool = False,
+        timeout: dt.timedelta = DEFAULT_TIMEOUT,
+        on_progress: Progress = no_progress,
+    ) -> CancelReport:
+        """Drop scheduled, waiting, retrying and failed jobs, and report those that were not.
+
+        It commits batch by batch, and leaves the jobs that are enqueued after it has started.
+
+        Args:
+            jobs: Message ids, or a filter by name, key, error and time of storing.
+            by: The operator who made the decision. Stored in each row that is kept.
+            reason: The reason. Stored likewise.
+            subscriber: Cancels the jobs only for this subscriber.
+            dry_run: Only selects. Pass the result's ``matched`` to cancel what was confirmed.
+            timeout: How long to follow the jobs that processes held when their batch was reached.
+            on_progress: Called after each batch, with the number of jobs that it cancelled.
+
+        Raises:
+            SubscriptionError: No subscriber has this name, or several groups have one.
+            ValueError: The filter names a domain event, or has a condition on the outbox's status.
+        """
+        check_type("dry_run", dry_run, bool)
+        cancellation = self._cancellation(subscriber)
+        selection = cancellation.select(jobs)
+        if dry_run:
+            return selection
+        return cancellation.run(by=by, reason=reason, timeout=timeout, on_progress=on_progress)
+
+    def _cancellation(self, subscriber: str | None = None) -> JobCancellation:
+        """Return the two steps of ``cancel``, between which a caller can ask for confirmation."""
+        classes = () if self._declarations is None else self._declarations.event_classes
+        return JobCancellation(self._subscribers, subscriber, classes, self._rows)
 
     def _finished_job(self, message_id: str) -> tuple[JobDeclarations, OutboxMessage]:
         if self._declarations is None:

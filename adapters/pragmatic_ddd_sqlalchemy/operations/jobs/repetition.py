@@ -1,7 +1,7 @@
 """Copies a finished job under a new id."""
 
 import datetime as dt
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 
 import attrs
 
@@ -34,11 +34,13 @@ class JobDeclarations:
 
     Attributes:
         encoding: Reads and writes payloads, which may be encrypted.
+        event_classes: The classes of its jobs and of its domain events.
         subscribers_of: Returns the names of all declared subscribers of a class, durable or not.
         has_broker: Whether other consumer groups can receive the application's jobs.
     """
 
     encoding: EventEncoding
+    event_classes: Iterable[type[DomainEvent]]
     subscribers_of: Callable[[type[DomainEvent]], Collection[str]]
     has_broker: bool
 

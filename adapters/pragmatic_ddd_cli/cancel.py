@@ -1,0 +1,124 @@
+"""The ``cancel`` command."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Annotated
+
+import typer
+
+from pragmatic_ddd_cli import known_names, options
+from pragmatic_ddd_cli.changes import Advance, BulkChange, Cutoff, check_selection, counted
+from pragmatic_ddd_cli.targets import opened
+from pragmatic_ddd_cli.terminal import FAILURE, SUCCESS, USAGE_ERROR, CommandError, print_remark
+from pragmatic_ddd_sqlalchemy.operations import CancelReport, NotCancelled
+
+_LISTED_IDS = 3
+_ONCE_STORED = "pause the subscriber, and cancel again once it has stored them"
+_ADVICE = {
+    NotCancelled.RUNNING: "to end a call, run `pragmatic-ddd skip --subscriber NAME ID`",
+    NotCancelled.PUBLISHING: "cancel again",
+    NotCancelled.IN_BROKER: _ONCE_STORED,
+    NotCancelled.CONNECTOR: _ONCE_STORED,
+    NotCancelled.SHARED: f"omit --subscriber to cancel them for all, or {_ONCE_STORED}",
+}
+_TICKS_NEED_APP = "the tick of a cron job is recognized only with --app"
+
+
+def cancel(
+    message_ids: options.MessageIds = None,
+    *,
+    subscriber: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Cancel only for this durable subscriber.")
+    ] = None,
+    group: options.Group = None,
+    reason: options.Reason,
+    by: options.By = None,
+    select_all: Annotated[bool, typer.Option("--all", help="Select every waiting job.")] = False,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    error: options.Error = None,
+    since: options.Since = None,
+    until: options.Until = None,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> int:
+    """Drop scheduled, waiting and failed jobs.
+
+    It takes ids or a filter, and works with or without a worker. It leaves running jobs, domain
+    events and cron schedules alone, and exits with 1 if a selected job was not cancelled.
+    """
+    actor = options.checked_operator(by, reason)
+    if group is not None and subscriber is None:
+        raise CommandError("--group needs --subscriber NAME", USAGE_ERROR)
+    change = BulkChange("cancel", "cancelled", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    with opened(app, database, table) as target:
+        keys = event_type, aggregate_type, aggregate_id, error
+        where = options.filter_of(target.operations.database_time, keys, since, until, deletes=True)
+        check_selection("cancel", message_ids, where, select_all=select_all)
+        cancellation = target.jobs(group)._cancellation(subscriber)  # noqa: SLF001
+        try:
+            report = cancellation.select(message_ids or where)
+        except ValueError as problem:
+            raise CommandError(str(problem), USAGE_ERROR) from None
+        advice = _ADVICE | ({} if target.app else {NotCancelled.DOMAIN_EVENT: _TICKS_NEED_APP})
+        has_event = NotCancelled.DOMAIN_EVENT in report.ignored.values()
+        is_refused = bool(report.ignored) if message_ids else has_event and event_type is not None
+        _print_reasons("error: ignored" if is_refused else "ignored", report.ignored, advice)
+        _print_reasons("out of reach at present", report.left, advice if dry_run else {})
+        if not (report.matched or report.ignored):
+            known_names.mention_for_messages(where, target, target.operations)
+        details = _as_json(report)
+
+        def run(advance: Advance) -> int:
+            nonlocal report
+            report = cancellation.run(by=actor, reason=reason, on_progress=advance)
+            details.update(_as_json(report))
+            return len(report.cancelled)
+
+        change.run(
+            len(report.matched),
+            lambda count: counted(count, "job") + (f" of {subscriber}" if subscriber else ""),
+            run,
+            details=details,
+            cutoff=Cutoff("stored", where.since, where.until),
+            releases_dependents=subscriber is not None,
+        )
+    if dry_run:
+        return FAILURE if is_refused else SUCCESS
+    _print_reasons("error: not cancelled", report.left, advice)
+    if report.in_doubt:
+        print_remark(
+            f"warning: an earlier attempt to publish {_listed(list(report.in_doubt))} was not "
+            "confirmed; a job that has reached a broker still runs"
+        )
+    return FAILURE if is_refused or report.left else SUCCESS
+
+
+def _as_json(report: CancelReport) -> dict[str, object]:
+    return {
+        "message_ids": report.matched,
+        "left": report.left,
+        "ignored": report.ignored,
+        "in_doubt": report.in_doubt,
+    }
+
+
+def _print_reasons(
+    label: str, reasons: Mapping[str, NotCancelled], advice: Mapping[NotCancelled, str]
+) -> None:
+    by_reason = defaultdict(list)
+    for message_id, reason in reasons.items():
+        by_reason[reason].append(message_id)
+    for reason, ids in by_reason.items():
+        fix = f"; {advice[reason]}" if reason in advice else ""
+        print_remark(f"{label}: {_listed(ids)}: {reason.description}{fix}")
+
+
+def _listed(ids: list[str]) -> str:
+    shown = ", ".join(ids[:_LISTED_IDS])
+    return shown if len(ids) <= _LISTED_IDS else f"{shown} and {len(ids) - _LISTED_IDS} more"

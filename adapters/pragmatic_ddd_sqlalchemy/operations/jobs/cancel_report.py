@@ -1,0 +1,77 @@
+"""The result of cancelling jobs."""
+
+import enum
+from collections.abc import Mapping
+
+import attrs
+
+
+class NotCancelled(enum.StrEnum):
+    """Why a job was not cancelled.
+
+    Attributes:
+        RUNNING: A worker is running it, or has claimed it together with a running job.
+        PUBLISHING: A process held its timer or its outbox row until the timeout.
+        IN_BROKER: It was sent to the broker, and no consumer has stored it yet.
+        CONNECTOR: A change data capture connector sends it, and no consumer has stored it yet.
+        SHARED: Another subscriber needs its timer or its outbox row.
+        FINISHED: A subscriber has finished it.
+        REPLACED: The application has replaced or cancelled it since it was selected.
+        ALREADY_CANCELLED: It was cancelled or skipped before.
+        NOT_FOUND: No job has this id, or the subscriber does not take it.
+        DOMAIN_EVENT: It is not a job.
+        SCHEDULE: It is the schedule of a cron job or of a recurring event.
+    """
+
+    RUNNING = "running"
+    PUBLISHING = "publishing"
+    IN_BROKER = "in_broker"
+    CONNECTOR = "connector"
+    SHARED = "shared"
+    FINISHED = "finished"
+    REPLACED = "replaced"
+    ALREADY_CANCELLED = "already_cancelled"
+    NOT_FOUND = "not_found"
+    DOMAIN_EVENT = "domain_event"
+    SCHEDULE = "schedule"
+
+    @property
+    def description(self) -> str:
+        """The reason in words, for one job or for several."""
+        return _DESCRIPTIONS[self]
+
+
+_DESCRIPTIONS = {
+    NotCancelled.RUNNING: "running, or claimed together with a running job",
+    NotCancelled.PUBLISHING: "still being published",
+    NotCancelled.IN_BROKER: "sent to the broker, and not yet stored by a consumer",
+    NotCancelled.CONNECTOR: "sent by the CDC connector, and not yet stored by a consumer",
+    NotCancelled.SHARED: "in a timer or an outbox row that another subscriber needs",
+    NotCancelled.FINISHED: "already finished",
+    NotCancelled.REPLACED: "replaced or cancelled by the application in the meantime",
+    NotCancelled.ALREADY_CANCELLED: "already cancelled or skipped",
+    NotCancelled.NOT_FOUND: "not found",
+    NotCancelled.DOMAIN_EVENT: "a domain event, not a job",
+    NotCancelled.SCHEDULE: "a cron schedule, which stays in place",
+}
+
+
+@attrs.frozen(kw_only=True)
+class CancelReport:
+    """What a cancellation has done. Each matched job is in either ``cancelled`` or ``left``.
+
+    Attributes:
+        matched: The ids of the selected jobs that had not finished.
+        cancelled: The ids of those that will not run.
+        left: Why each of the others was not cancelled. In a dry run, it has the jobs that are in
+            the broker, with a connector, or needed by another subscriber at that moment.
+        ignored: Why an id that was given, or that a filter has found, is not in ``matched``.
+        in_doubt: The ids in ``cancelled`` whose outbox row had an unconfirmed attempt to publish
+            it. If that attempt has reached a broker, the job still runs.
+    """
+
+    matched: tuple[str, ...]
+    cancelled: tuple[str, ...] = ()
+    left: Mapping[str, NotCancelled] = attrs.Factory(dict)
+    ignored: Mapping[str, NotCancelled] = attrs.Factory(dict)
+    in_doubt: tuple[str, ...] = ()
