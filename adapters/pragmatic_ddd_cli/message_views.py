@@ -41,7 +41,7 @@ def job_json(view: JobView) -> dict[str, object]:
 def entry_json(entry: Entry, views: Mapping[str, JobView]) -> dict[str, object]:
     """Return a row without its payload and headers. Its keys take precedence over the view's."""
     view = views.get(entry.message.message_id)
-    purged = {"outcome": None, "fields": None, "subscribers": []}
+    purged: dict[str, object] = {"outcome": None, "fields": None, "subscribers": []}
     row = _row_json(entry)
     added = purged if view is None else job_json(view)
     return row | {name: value for name, value in added.items() if name not in row}

@@ -9,10 +9,11 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.typed_ids import id_text, is_id
 from pragmatic_ddd_sqlalchemy.tables import ERASED
 
-_LIBRARY_FIELDS = frozenset(attrs.fields_dict(DomainEvent))
+_LIBRARY_FIELDS = frozenset(annotations_of(DomainEvent))
 _MAX_SUMMARY_LENGTH = 80
 _MAX_VALUE_LENGTH = 40
 _MAX_CONDITIONS = 10

@@ -149,7 +149,7 @@ class FieldSearch:
 
     def _candidates(
         self, source: _Source, position: _Position, last_key: _Position
-    ) -> list[sa.Row[Any]]:
+    ) -> "list[sa.Row[*tuple[Any, ...]]]":
         columns = source.table.c
         filters = FilterSql(source.table, self.transactions.engine.dialect).conditions(self.where)
         query = _below(source, position, source.key, columns.message_id, columns.payload)
