@@ -211,6 +211,7 @@ def _suite(
     python = str(servers.grpc_python()) if name == "rocketmq_grpc" else sys.executable
     logs = _log_folder(phase)
     command = [python, "-m", "pytest", "--durations=10", "-o", f"cache_dir={logs / name}"]
+    command += ["-o", "console_output_style=times"]  # the log shows what each file costs
     return Suite(
         name,
         [*command, *options, *selection],
