@@ -27,6 +27,7 @@ from pragmatic_ddd.ports.deliveries import (
 )
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import DONE, FENCE
+from pragmatic_ddd_sqlalchemy.deliveries.attempt_history import with_attempt
 from pragmatic_ddd_sqlalchemy.deliveries.early_commits import EarlyCommits, report_lost_claim
 from pragmatic_ddd_sqlalchemy.deliveries.fairness import has_place
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import (
@@ -55,7 +56,6 @@ from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchQuery, BatchSql, 
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_time
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
-MAX_TRACEBACK_LENGTH = 20_000
 _MAX_GAP_DISTANCE = 10_000
 _OPEN = (DeliveryStatus.PENDING, DeliveryStatus.RETRYING)
 
@@ -85,6 +85,10 @@ class _DeliveryOfMessage(TypedDict):
     subscriber: str
     queue_key: str
     seq: int | None
+
+
+class _FailedDelivery(DeliveryAttempts):
+    traceback: str | None
 
 
 class _DeliveryState(DeliveryId):
@@ -127,7 +131,7 @@ class QueueRows:
         self._of_messages = deliveries.select(
             _DeliveryOfMessage, by="message_id", index=MESSAGE_INDEX
         )
-        self._lock_deliveries = deliveries.select(DeliveryAttempts, by="id", skip_locked=True)
+        self._lock_deliveries = deliveries.select(_FailedDelivery, by="id", skip_locked=True)
         self._find_deliveries = deliveries.select(DeliveryId, by="id")
         self._states = deliveries.select(_DeliveryState, by="id")
         self._lock_states = deliveries.select(_DeliveryState, by="id", skip_locked=True)
@@ -365,7 +369,9 @@ class QueueRows:
     ) -> None:
         """Dead-letter the first delivery of a locked queue, without an attempt."""
         result = DeliveryResult(status=DeliveryStatus.FAILED, error=error)
-        self._fail.execute(connection, [_failure(connection, now, row, result)])
+        columns = self._deliveries.c
+        stored = connection.scalar(sa.select(columns.traceback).where(columns.id == row["id"]))
+        self._fail.execute(connection, [_failure(connection, now, row, stored, result)])
 
     def _lock_own_rows(
         self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
@@ -494,12 +500,12 @@ class QueueRows:
                 mark = marks[delivery.id]
                 result = self._early_commits.restore(connection, claim, queues[claim.key], mark)
                 if result is not None:
-                    failures.append(_failure(connection, now, row, result))
+                    failures.append(_failure(connection, now, row, row["traceback"], result))
             elif claim.result is None:
                 parameters = identity_of(delivery)
                 self._complete_one.on(connection).execute(connection, parameters)
             elif delivery is claim.deliveries[claim.finished]:
-                failures.append(_failure(connection, now, row, claim.result))
+                failures.append(_failure(connection, now, row, row["traceback"], claim.result))
         self._fail.execute(connection, failures)
         return busy
 
@@ -567,7 +573,11 @@ def _keyed(keys: Iterable[str]) -> list[QueueKey]:
 
 
 def _failure(
-    connection: sa.Connection, now: dt.datetime, row: DeliveryAttempts, result: DeliveryResult
+    connection: sa.Connection,
+    now: dt.datetime,
+    row: DeliveryAttempts,
+    stored_traceback: str | None,
+    result: DeliveryResult,
 ) -> Values:
     is_dead = result.status is DeliveryStatus.FAILED
     return {
@@ -579,6 +589,6 @@ def _failure(
         "is_started": result.crashes,
         "due_at": time_text(connection, now + result.retry_in),
         "last_error": truncated(result.error, MAX_ERROR_LENGTH),
-        "traceback": truncated(result.traceback[-MAX_TRACEBACK_LENGTH:], MAX_TRACEBACK_LENGTH),
+        "traceback": with_attempt(stored_traceback, row["attempts"] + 1, now, result),
         "saga_key": result.saga_key,
     }

@@ -93,7 +93,7 @@ class DeliveryEntry:
         attempts: The failures that count toward the limit.
         failures: All failures since it was stored or replayed.
         last_error: The last error, after the operator's note if it is SKIPPED.
-        traceback: The traceback of that error, until it is DONE.
+        traceback: A line for each recent attempt, and the last error's traceback, until it is DONE.
         created_at: When it was stored.
         due_at: The earliest time of its next attempt.
         status_at: When it was stored or replayed, or became FAILED, DONE or SKIPPED.
