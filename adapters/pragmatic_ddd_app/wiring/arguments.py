@@ -13,6 +13,7 @@ from pragmatic_ddd.application.configuration import (
     LayeredConfigurationSource,
     MappingConfigurationSource,
 )
+from pragmatic_ddd.application.configuration._warnings import LoggedWarnings
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd.ports import IConfigurationSource, IEventSerializer, message_headers
@@ -161,9 +162,11 @@ def settings_source(
     """Return the settings in order of precedence."""
     if given is None or isinstance(given, Mapping):
         overrides = MappingConfigurationSource(given or {}, name=SETTINGS_ARGUMENT)
-        return LayeredConfigurationSource([overrides, EnvironmentConfigurationSource(), _DEFAULTS])
+        return LayeredConfigurationSource(
+            [overrides, EnvironmentConfigurationSource(), _DEFAULTS, LoggedWarnings()]
+        )
     check_port("settings", given, IConfigurationSource)
-    return LayeredConfigurationSource([given, _DEFAULTS])
+    return LayeredConfigurationSource([given, _DEFAULTS, LoggedWarnings()])
 
 
 def tracing_for(*, is_enabled: bool) -> "Tracing | None":

@@ -51,6 +51,11 @@ class KeyRecorder:
         self.asked.add(key)
         return self.source.get(key)
 
+    @property
+    def _warns_for(self) -> IConfigurationSource:
+        """The source that remembers the logged warnings; see ``is_new_warning``."""
+        return self.source
+
 
 def unknown_settings(source: IConfigurationSource, valid: Collection[str]) -> Iterator[Problem]:
     """Report the names in a source that are probably meant as one of the ``valid`` keys."""

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast, get_type_hints
 import attrs
 
 from pragmatic_ddd.application.arguments import RedactedValueError, check_port, may_hold_credentials
+from pragmatic_ddd.application.configuration._warnings import is_new_warning
 from pragmatic_ddd.application.configuration.setting_types import (
     Parser,
     may_mean_months,
@@ -28,6 +29,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
 _logger = logging.getLogger(__name__)
+_UNKNOWN_KEY = "unknown setting %s is ignored; the nearest valid key is %s"
 ConfigT = TypeVar("ConfigT", bound=attrs.AttrsInstance)
 _Field = tuple["attrs.Attribute[Any]", object]
 
@@ -153,7 +155,8 @@ class _Binder:
             self.problems.append(f"{key}{shown}{self._origin(key)}{detail}")
             return _UNSET
         if isinstance(value, dt.timedelta) and may_mean_months(str(setting)):
-            _logger.warning(
+            _warn(
+                self.source,
                 "setting %s%s: M is read as minutes, not months; write min, or days such as 30d",
                 key,
                 self._origin(key),
@@ -332,31 +335,37 @@ def warn_of_unknown_keys(
         reported: Keys to skip because they cause an error.
     """
     for problem in starter_problems(source, valid, section=prefix):
-        _logger.warning("%s", problem)
+        _warn(source, "%s", problem)
     keys_by_normalized_name = {_normalized(key.removeprefix(prefix)): key for key in valid}
     for key in map(str, keys_of(source)):
         if key in valid or key in reported:
             continue
         if key == prefix and isinstance(source.get(key), list):
-            _logger.warning(
+            _warn(
+                source,
                 "setting %s%s is ignored: expected a table, got a list; in TOML write [%s]",
                 key,
                 origin_of(source, key),
                 key,
             )
         elif nearest := _intended_key(key, prefix, keys_by_normalized_name, is_shared=False):
-            warn_of_unknown_key(key + origin_of(source, key), nearest)
+            _warn(source, _UNKNOWN_KEY, key + origin_of(source, key), nearest)
     variables = set(map(variable_of, valid))
     for start, name in variables_of(source):
         if name in variables or _SERVICE_LINK.search(name):
             continue
         if nearest := _intended_key(name, prefix, keys_by_normalized_name, is_shared=not start):
-            warn_of_unknown_key(start + name, f"{start}{variable_of(nearest)} ({nearest})")
+            _warn(source, _UNKNOWN_KEY, start + name, f"{start}{variable_of(nearest)} ({nearest})")
 
 
 def warn_of_unknown_key(name: str, nearest: str) -> None:
     """Log one unknown name."""
-    _logger.warning("unknown setting %s is ignored; the nearest valid key is %s", name, nearest)
+    _logger.warning(_UNKNOWN_KEY, name, nearest)
+
+
+def _warn(source: IConfigurationSource, template: str, *values: object) -> None:
+    if is_new_warning(source, template % values):
+        _logger.warning(template, *values)
 
 
 def _intended_key(
