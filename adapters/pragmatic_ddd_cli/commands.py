@@ -19,6 +19,7 @@ from pragmatic_ddd.application.log_lines import describe_error
 from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app import Application
+from pragmatic_ddd_app.runtime.start_log import installed_version
 from pragmatic_ddd_cli import (
     cdc,
     dead_letters,
@@ -93,6 +94,25 @@ _cli.command()(run_again)
 _cli.command()(cancel)
 
 
+_OWN_OPTIONS = ("-h", "--help", "--version")
+
+
+def _print_version(is_wanted: bool) -> None:  # noqa: FBT001  # Typer's signature
+    if is_wanted:
+        print_line(f"pragmatic-ddd {installed_version()}")
+        raise typer.Exit
+
+
+@_cli.callback()
+def _take_own_options(
+    *,
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, help="Show the version and exit.")
+    ] = False,
+) -> None:
+    """Declare the options that precede a command."""
+
+
 # Building the parser takes longer than most commands, and a test suite runs many in one process.
 _get_command = functools.cache(typer.main.get_command)
 
@@ -101,7 +121,7 @@ def execute(arguments: Sequence[str]) -> int:
     """Run a command, report any error on one line, and return the exit code."""
     command = _get_command(_cli)
     try:
-        if arguments and arguments[0].startswith("-") and arguments[0] not in ("-h", "--help"):
+        if arguments and arguments[0].startswith("-") and arguments[0] not in _OWN_OPTIONS:
             example = "as in `pragmatic-ddd status --app shop.app:app` (see --help)"
             raise CommandError(f"options follow the command, {example}", USAGE_ERROR)  # noqa: TRY301
         with command_scope():

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
 from pragmatic_ddd.application.diagnosis import Problem, warning
-from pragmatic_ddd.application.events import BrokerEventManager, SubscriberRegistry
+from pragmatic_ddd.application.events import SubscriberRegistry
 from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
@@ -248,17 +248,8 @@ class Subscriptions:
             for problem in shared_tables(name, self.declared)
         ]
 
-    def log(self, roles: Collection[str], excluded: Collection[str]) -> None:
-        """Log what a process with these roles consumes."""
-        manager = self._messaging.inspected
-        for name in sorted(excluded):
-            _logger.info("subscriber %r is left to other workers", name)
-        for subscription in self.run_by(roles, excluded):
-            events = ", ".join(event.event_type for event in subscription.event_types)
-            origin = type(manager).__name__ if self._messaging.has_broker else "this process"
-            if isinstance(manager, BrokerEventManager):
-                origin = ", ".join(self.topics_of(subscription)) or "its own timers"
-            _logger.info("subscriber %r handles %s from %s", subscription.name, events, origin)
+    def log_warnings(self, roles: Collection[str], excluded: Collection[str]) -> None:
+        """Log the problems of what a process with these roles consumes."""
         for problem in (
             *java_warnings(self._messaging.formats, self.run_by(roles)),
             *self.saga_warnings(roles),

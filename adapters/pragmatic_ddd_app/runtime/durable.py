@@ -58,6 +58,7 @@ class DurableRuntime:
         transactions: ITransactions,
         excluded: Collection[str] = (),
         is_receiving: Callable[[], bool] = lambda: True,
+        call_level: int = logging.DEBUG,
     ) -> None:
         messaging = wiring.messaging
         config = setup.config
@@ -97,7 +98,10 @@ class DurableRuntime:
         ]
         self.consumes = bool(subscribers)
         processor = DeliveryProcessor(
-            store=self.store, serializer=messaging.serializer, metrics=messaging.metrics
+            store=self.store,
+            serializer=messaging.serializer,
+            metrics=messaging.metrics,
+            call_level=call_level,
         )
         self.scheduler = DeliveryScheduler(processor, subscribers, config)
         self._transactions = transactions

@@ -55,6 +55,7 @@ class Lifecycle:
     waiter: IEventWaiter = attrs.field(init=False)
     forced_exit: ForcedExit | None = attrs.field(default=None, init=False)
     _open_blocks: int = attrs.field(default=0, init=False)
+    _is_worker: bool = attrs.field(default=False, init=False)
     # The arguments of the latest start.
     _roles: frozenset[str] = attrs.field(default=frozenset(), init=False)
     _loop: asyncio.AbstractEventLoop | None = attrs.field(default=None, init=False)
@@ -168,9 +169,13 @@ class Lifecycle:
         """Stay in a lifespan until SIGINT or SIGTERM. A second signal ends the process at once."""
         on_stuck = None if self.forced_exit is None else self.forced_exit.exit_without_clean_up
         with StopSignals(self.application.shutdown, self.has_unfinished_calls, on_stuck) as signals:
-            async with lifespan:
-                on_start()
-                await signals.received.wait()
+            self._is_worker = True
+            try:
+                async with lifespan:
+                    on_start()
+                    await signals.received.wait()
+            finally:
+                self._is_worker = False
 
     def may_hang_at_exit(self) -> bool:
         """Return whether a forced exit should not wait for the event loop to close."""
@@ -209,7 +214,7 @@ class Lifecycle:
 
     def relay_application(self) -> RelayApplication:
         roles = frozenset(["relay"] if self.wiring.messaging.has_broker else ["relay", "consume"])
-        runtime = Runtime(self.wiring, self.subscriptions, roles, checks_only=True)
+        runtime = Runtime(self.wiring, self.subscriptions, roles, checks_only=True, is_worker=True)
         parts = (runtime, runtime.manager, runtime.confirmation, runtime.purge, runtime.durable)
         lifecycles = [one for one in (*parts, runtime.timers) if one is not None]
         idle_at: object = None
@@ -233,7 +238,13 @@ class Lifecycle:
 
     def _launch(self, roles: frozenset[str], loop: asyncio.AbstractEventLoop | None) -> None:
         self.subscriptions.loop = loop
-        self.runtime = Runtime(self.wiring, self.subscriptions, roles, excluded=self._excluded)
+        self.runtime = Runtime(
+            self.wiring,
+            self.subscriptions,
+            roles,
+            excluded=self._excluded,
+            is_worker=self._is_worker,
+        )
         self.runtime.start()
         call_at_exit(self.application.shutdown)
 

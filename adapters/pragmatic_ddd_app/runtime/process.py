@@ -23,6 +23,7 @@ from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.registry.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
+from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_app.wiring.cdc import confirmation_for, database_problem
 from pragmatic_ddd_app.wiring.notifications import notifying
@@ -41,7 +42,8 @@ class Runtime:
     """Starts the parts that a process's roles need, and stops them in reverse order.
 
     With ``checks_only``, it prepares the database, and the caller starts the parts. The
-    subscribers and sagas in ``excluded`` are left to other workers.
+    subscribers and sagas in ``excluded`` are left to other workers. A process that
+    ``is_worker`` has no other purpose, so it also logs its set-up and each call at INFO.
     """
 
     durable: DurableRuntime | None = None
@@ -55,10 +57,12 @@ class Runtime:
         *,
         checks_only: bool = False,
         excluded: frozenset[str] = frozenset(),
+        is_worker: bool = False,
     ) -> None:
         self._wiring, self._subscriptions, self._roles = wiring, subscriptions, roles
         self._checks_only = checks_only
         self._excluded = excluded
+        self._is_worker = is_worker
         self._mismatches = MismatchLog(wiring, subscriptions, roles)
         if subscriptions.durable is not None:
             self._add_durable_parts(subscriptions.durable)
@@ -91,6 +95,7 @@ class Runtime:
     def start(self) -> None:
         """Start everything, or nothing if a part fails."""
         wiring, subscriptions, roles = self._wiring, self._subscriptions, self._roles
+        log_start(wiring, subscriptions, roles, self._excluded, is_worker=self._is_worker)
         for target in (wiring.engine, wiring.sessions):
             wiring.outbox.attach(target)  # another application may have been created since
         with contextlib.ExitStack() as stack:
@@ -117,7 +122,7 @@ class Runtime:
                 self._start_parts(stack)
             self._started = stack.pop_all()
         if not self._checks_only:
-            subscriptions.log(roles, self._excluded)
+            subscriptions.log_warnings(roles, self._excluded)
         _logger.info("application started with the roles: %s", ", ".join(sorted(roles)) or "none")
 
     def shutdown(self) -> None:
@@ -199,6 +204,7 @@ class Runtime:
                 transactions=self._transactions,
                 excluded=self._excluded,
                 is_receiving=lambda: not has_consumer or self._is_receiving(),
+                call_level=logging.INFO if self._is_worker else logging.DEBUG,
             )
             self.durable.scheduler.late_calls.on_end = self._transactions.close
         firing = setup.firing(roles, self.durable.store if self.durable else None, self._excluded)

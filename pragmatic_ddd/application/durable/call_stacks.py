@@ -8,17 +8,21 @@ from types import FrameType, TracebackType
 
 
 class CallStack:
-    """Follows a call from thread to thread, and into its coroutine."""
+    """Follows a call from thread to thread, and into its coroutine.
+
+    Attributes:
+        package: The top-level package of the user's function, once that has been called.
+    """
 
     def __init__(self) -> None:
         self._thread_id = 0
         self._coroutine: object = None
-        self._package = ""
+        self.package = ""
 
     def follow_thread(self, handler: object = None) -> None:
         """Note that the call continues in this thread, possibly with the user's function."""
         self._thread_id = threading.get_ident()
-        self._package = _package_of(getattr(handler, "__module__", ""))
+        self.package = _package_of(getattr(handler, "__module__", ""))
 
     def follow_result(self, result: object) -> None:
         """Note the function's result, which is still to be awaited if it is a coroutine."""
@@ -32,7 +36,7 @@ class CallStack:
         entry = None
         for frame in frames:
             entry = TracebackType(entry, frame, frame.f_lasti, frame.f_lineno or 0)
-            if not location and _package_of(frame.f_globals.get("__name__")) == self._package:
+            if not location and _package_of(frame.f_globals.get("__name__")) == self.package:
                 code = frame.f_code
                 location = f", and was in {code.co_name} ({code.co_filename}:{frame.f_lineno})"
         return location, entry

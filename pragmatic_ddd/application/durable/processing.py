@@ -29,10 +29,12 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
+from types import TracebackType
 from typing import NamedTuple
 
 import attrs
 
+from pragmatic_ddd.application.durable import call_log
 from pragmatic_ddd.application.durable.calls import UNDONE_COMMIT, Callback, HandlerCall
 from pragmatic_ddd.application.durable.completions import SharedCompletions
 from pragmatic_ddd.application.durable.config import Retry, RetryLater, is_postponement
@@ -57,7 +59,7 @@ from pragmatic_ddd.application.metrics import report_throttling, report_timeout
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
 from pragmatic_ddd.domain.callables import is_true
-from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.events import DomainEvent, is_default_job_key
 from pragmatic_ddd.errors import (
     BroadcastSendError,
     BrokerUnavailableError,
@@ -123,6 +125,7 @@ class DeliveryProcessor:
         on_failure: Called with each failed delivery, once its queue has the result.
         delay: Returns a policy's delay after a number of failures. By default, it has jitter.
         keeps_tracebacks: Whether the errors keep their frames after they have been reported.
+        call_level: The level at which the calls that do not fail are logged.
         completions: Marks the deliveries of the handlers that have not done so themselves.
         outages: The handlers that cannot reach the database.
         supervisor: Runs and ends the calls.
@@ -137,6 +140,7 @@ class DeliveryProcessor:
     on_failure: Callable[[Item, Exception], None] = lambda *_: None
     delay: Callable[[Retry | Backoff, int], dt.timedelta] = _delay_with_jitter
     keeps_tracebacks: bool = False
+    call_level: int = logging.DEBUG
     outages: HandlerOutages = attrs.field(factory=HandlerOutages, init=False)
     supervisor: CallSupervisor = attrs.field(factory=CallSupervisor, init=False)
     tracebacks: LoggedTracebacks = attrs.field(factory=LoggedTracebacks, init=False)
@@ -250,6 +254,7 @@ class _Attempt:
     is_throttled: bool = False
     began_at: float = attrs.Factory(time.monotonic)
     has_called: bool = False
+    called_at: float = 0.0
     saga_key: str | None = None
 
     def record_start_and_run(self, item: Item) -> None:
@@ -280,6 +285,7 @@ class _Attempt:
             return
         batch = list(events)
         started_at = time.monotonic()
+        self.called_at = started_at
         call = HandlerCall(
             self.handler.timeout,
             may_repeat=self.throttle is None,
@@ -310,6 +316,13 @@ class _Attempt:
         if not isinstance(call.interruption, ClaimLostError):
             self._after_failed_call(call, events, error, started_at)
         self._release_frames(error)
+
+    def _log_call(self, batch: Sequence[Item], outcome: str) -> None:
+        level = self.processor.call_level
+        if call_log.logger.isEnabledFor(level):
+            deliveries = [item.delivery for item in batch]
+            seconds = time.monotonic() - self.called_at
+            call_log.log_call(level, self.subscriber.name, deliveries, outcome, seconds)
 
     def _release_frames(self, error: BaseException) -> None:
         if not self.processor.keeps_tracebacks:
@@ -395,7 +408,8 @@ class _Attempt:
     def fail(
         self, item: Item, error: Exception, result: DeliveryResult, call: HandlerCall | None = None
     ) -> None:
-        text = "".join(traceback.format_exception(error))
+        frames = call_log.from_user_frame(error, call.stack.package if call else "")
+        text = "".join(traceback.format_exception(type(error), error, frames))
         # A saga notes which event has failed, if that is not the delivered one.
         notes = getattr(error, "__notes__", ()) if self.saga_key else ()
         if not result.is_committed_early:
@@ -413,7 +427,10 @@ class _Attempt:
             open_marks=[mark for mark in marks if mark.delivery.queue_key == item.queue.key],
         )
         if not is_postponement(error):
-            self._report(item.delivery, error, item.queue.result)
+            seconds = None if call is None else time.monotonic() - self.called_at
+            self._report(item.delivery, error, frames, item.queue.result, seconds)
+        elif call is not None:
+            self._log_call([item], f"postponed it by {result.retry_in.total_seconds():.1f} s")
         self.processor.on_failure(item, error)
 
     def counted(self, delivery: ClaimedDelivery) -> DeliveryResult:
@@ -481,6 +498,7 @@ class _Attempt:
                 has_turn = self.throttle.wait_for_turn()
             if not has_turn or not all(item.queue.may_continue for item in events):
                 raise _NoTurnError
+            self.called_at = time.monotonic()
             self.throttle.split_size = None
             if deliveries[0].failures - deliveries[0].attempts < _MAX_LOST_TURNS:
                 call.max_wait_before_handler = _MAX_TURN_DELAY_SECONDS
@@ -512,6 +530,8 @@ class _Attempt:
         else:
             for item in batch:
                 item.queue.finished += 1
+        if self.has_called and batch[0].queue.result is None:  # a lost claim is logged as a failure
+            self._log_call(batch, "succeeded")
 
     def _finish_late(self, batch: Sequence[Item], error: ClaimLostError) -> None:
         """Keep the success of a call whose claim was taken over, where that can reorder nothing.
@@ -551,9 +571,11 @@ class _Attempt:
             is_expected = is_postponement(error) or isinstance(error, self.handler.conflicts)
             _logger.log(
                 logging.DEBUG if is_expected else logging.WARNING,
-                "subscriber %r: a batch of %d events failed, and is split: %s",
+                "subscriber %r: a batch of %d events failed, and is split (first event %s, %s): %s",
                 self.subscriber.name,
                 len(batch),
+                first.delivery.message.message_id,
+                call_log.describe_call(first.delivery, time.monotonic() - self.called_at),
                 "; ".join([error_line(error), *_commit_notes(call)]),
             )
             self._release_frames(error)
@@ -616,7 +638,14 @@ class _Attempt:
             min(self.processor.delay(retry, delivery.failures + 1), _MAX_PROBE_INTERVAL)
         )
 
-    def _report(self, delivery: ClaimedDelivery, error: Exception, result: DeliveryResult) -> None:
+    def _report(
+        self,
+        delivery: ClaimedDelivery,
+        error: Exception,
+        frames: TracebackType | None,
+        result: DeliveryResult,
+        seconds: float | None,
+    ) -> None:
         message = delivery.message
         name = self.subscriber.name
         is_dead = result.status is DeliveryStatus.FAILED
@@ -637,9 +666,9 @@ class _Attempt:
         elif is_dead:
             outcome = "dead-lettered it; later events of its aggregate wait for a replay or skip"
         else:
-            used = f"attempt {delivery.attempts + 1} of {self.handler.retry.attempts}"
-            used = used if result.counted else "no attempt used"
-            outcome = f"will retry in {result.retry_in.total_seconds():.1f} s ({used})"
+            outcome = f"will retry in {result.retry_in.total_seconds():.1f} s"
+        used = f"attempt {delivery.attempts + 1} of {self.handler.retry.attempts}"
+        used = used if result.counted else "no attempt used"
         earlier_event = None
         if is_first and not is_dead:
             earlier_event = self.processor.tracebacks.earlier_event(
@@ -650,15 +679,16 @@ class _Attempt:
         is_stuck = not result.counted and is_permanent_failure(error)
         _logger.log(
             logging.ERROR if is_dead or is_stuck else retry_level,
-            "event %s (%s of %r): subscriber %r failed and %s: %s%s",
+            "event %s (%s%s): subscriber %r failed and %s (%s): %s%s",
             message.message_id,
             message.event_type,
-            message.aggregate_id,
+            "" if is_default_job_key(message.aggregate_id) else f" of {message.aggregate_id!r}",
             name,
             outcome,
+            call_log.describe_call(delivery, seconds, used),
             result.error,
             f" (same traceback as event {earlier_event})" if earlier_event else "",
-            exc_info=error if has_traceback else None,
+            exc_info=(type(error), error, frames) if has_traceback else None,
         )
 
 

@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import contextvars
 import functools
+import logging
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -16,6 +17,8 @@ from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
 from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
+
+_logger = logging.getLogger(__name__)
 
 _MIN_WAIT_SECONDS = 0.01  # the remaining time does not shrink while the clock is stopped
 _MAX_WAIT_SECONDS = 60.0
@@ -114,7 +117,7 @@ class CallSupervisor:
         """End the calls whose events an operator is skipping. Never blocks."""
         for call, running in self._running.copy().items():
             if call.interruption is None and any(queue.is_revoked for queue in running.queues):
-                end = functools.partial(_end, call, running.on_abandoned)
+                end = functools.partial(_end, call, running)
                 with contextlib.suppress(RuntimeError):  # the next round tries again
                     start_thread("durable-skip", end)
 
@@ -149,8 +152,20 @@ def _wait_until_settled(call: HandlerCall, workers: IWorkers) -> None:
             workers.wait(call.settled, _MAX_WAIT_SECONDS)
 
 
-def _end(call: HandlerCall, on_abandoned: Callback) -> None:
+def _end(call: HandlerCall, running: _Running) -> None:
+    skipped = [
+        delivery.message.message_id
+        for queue in running.queues
+        if queue.is_revoked
+        for delivery in queue.deliveries[queue.finished :][:1]
+    ]
     seconds = call.interrupt(ClaimLostError("an operator has skipped its event"))
     concurrent.futures.wait([call.settled], seconds)
     if call.abandon():
-        on_abandoned()
+        running.on_abandoned()
+        _logger.warning(
+            "event %s was skipped, but subscriber %r is still running, and cannot be stopped. Its "
+            "session can no longer commit, but its other effects continue until it returns",
+            ", ".join(skipped),
+            call.subscriber,
+        )

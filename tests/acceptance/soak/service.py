@@ -12,6 +12,8 @@ from tests import servers
 from tests.acceptance.soak import shop
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+# The report counts the log's lines, to find problems that recur.
+logging.getLogger("pragmatic_ddd.application.durable.call_log").setLevel(logging.WARNING)
 
 engine = sa.create_engine(
     os.environ["SOAK_DATABASE"],
