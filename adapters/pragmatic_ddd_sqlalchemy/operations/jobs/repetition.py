@@ -8,7 +8,6 @@ import attrs
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
-from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -54,9 +53,8 @@ class JobDeclarations:
             )
         return event
 
-    def copy_of(self, message: OutboxMessage) -> OutboxMessage:
+    def copy_of(self, message: OutboxMessage, new_id: str) -> OutboxMessage:
         """Return a job under a new id. It keeps its key and its headers, such as the tenant."""
-        new_id = uuid7_text()
         key = message.aggregate_id
         if is_default_job_key(key):
             key = generate_job_key(new_id)
