@@ -22,6 +22,8 @@ from pragmatic_ddd_console.catalogue_page import CataloguePage
 from pragmatic_ddd_console.dead_letters import ConsumerSide, DeadLetterPages, OutboxSide
 from pragmatic_ddd_console.failed_page import FailedPage
 from pragmatic_ddd_console.history_page import HistoryPage
+from pragmatic_ddd_console.job_actions import JobActions
+from pragmatic_ddd_console.job_pages import JobPages
 from pragmatic_ddd_console.menu import Menu
 from pragmatic_ddd_console.outbox_pages import OutboxPages
 from pragmatic_ddd_console.rendering import Visit
@@ -32,6 +34,7 @@ from pragmatic_ddd_console.timer_pages import TimerPages
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import (
     HistoryOperations,
+    JobOperations,
     OutboxOperations,
     SagaOperations,
     SubscriberOperations,
@@ -85,11 +88,15 @@ class Console:
         self._auth, self._read_only = auth, read_only
         self._hosts = security.checked_hosts(allowed_hosts)
         timers = sagas = None
+        jobs = JobOperations(SubscriberOperations(operations.store), only_outbox=True)
         if subscribers is not None:
             check_type("subscribers", subscribers, SubscriberOperations)
             timers, sagas = TimerOperations(subscribers), SagaOperations(subscribers)
+            jobs = JobOperations(subscribers)
         elif app is not None:
             subscribers, timers, sagas = app.subscribers, app.timers, app.sagas
+            jobs = app.jobs
+        self._jobs = jobs
         database_name = PurePath(operations.store.engine.url.database or "").name
         self._service = (app.service_name if app else None) or database_name
         self._menu = Menu(
@@ -110,6 +117,8 @@ class Console:
         )
         self._routes = (
             OutboxPages(operations, database, subscriber_pages, timers).routes()
+            | JobPages(jobs, operations, subscriber_pages, timers, database).routes()
+            | (JobActions(jobs, subscribers, database).routes() if subscribers else {})
             | FailedPage(app, operations, subscriber_pages, timers, database).routes()
             | TimerPages(timers, operations.database_time, database).routes()
             | SagaPages(sagas, operations.database_time, database).routes()
@@ -129,7 +138,12 @@ class Console:
         if scope["type"] != "http":
             await Router()(scope, receive, send)  # completes a lifespan, and closes a WebSocket
             return
-        visit = Visit(Request(scope, receive), read_only=self._read_only, menu=self._menu)
+        visit = Visit(
+            Request(scope, receive),
+            read_only=self._read_only,
+            menu=self._menu,
+            jobs=self._jobs.find_all,
+        )
         try:
             response = await self._respond(visit)
         except ClientDisconnect:

@@ -32,11 +32,11 @@ from pragmatic_ddd_sqlalchemy.operations import (
 
 _audit = logging.getLogger("pragmatic_ddd_console.audit")
 
+MAX_REASON_LENGTH = 500
 _MAX_LETTERS = 5000
 _MAX_SELECTED = 100
 _MAX_READ_SECONDS = 10
 _MAX_ERROR_LENGTH = 4000
-_MAX_REASON_LENGTH = 500
 _IDS_PER_LOG_LINE = 100
 
 
@@ -231,7 +231,7 @@ class DeadLetterPages:
             letters=chosen,
             excluded=len(letters) - len(chosen),
             left_behind=sum(aggregates[one] for one in touched) - len(letters),
-            max_reason_length=_MAX_REASON_LENGTH,
+            max_reason_length=MAX_REASON_LENGTH,
         )
 
     async def _act(self, visit: Visit) -> Response:
@@ -240,10 +240,13 @@ class DeadLetterPages:
         reason = visit.form.get("reason", "").strip()
         if not ids:
             raise bad_request("No dead letter is selected.")
-        if len(reason) > _MAX_REASON_LENGTH or (action == "skip" and not reason):
-            raise bad_request(f"A skip needs a reason of 1 to {_MAX_REASON_LENGTH} characters.")
+        if len(reason) > MAX_REASON_LENGTH or (action == "skip" and not reason):
+            raise bad_request(f"A skip needs a reason of 1 to {MAX_REASON_LENGTH} characters.")
         changed = await self.workers.change(lambda: self._audited(visit, action, ids, reason))
         result = {"done": action, "changed": changed, "of": len(ids)}
+        if visit.query("back") == "job":
+            subscriber = visit.query("subscriber")
+            return visit.redirect("/message", id=ids[0], subscriber=subscriber, **result)
         if len(ids) == 1 and not isinstance(self.side, ConsumerSide):
             return visit.redirect(self.side.detail_path, id=ids[0], **result)
         return visit.redirect(self._path, **result)

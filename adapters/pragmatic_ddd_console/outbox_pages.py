@@ -1,13 +1,11 @@
-"""The pages that read the outbox: overview, blocked aggregates, search, message and chain."""
+"""The pages that read the outbox: overview, waiting work and chain."""
 
 import datetime as dt
-from http import HTTPStatus
 
 import attrs
-from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from pragmatic_ddd.ports import OutboxMode, OutboxStatus
+from pragmatic_ddd.ports import OutboxMode
 from pragmatic_ddd.ports.message_headers import MAX_HEADER_LENGTH
 from pragmatic_ddd_console.charts import latency_chart, throughput_chart
 from pragmatic_ddd_console.permissions import if_permitted
@@ -42,8 +40,6 @@ class OutboxPages:
         return {
             ("GET", "/"): self.workers.page(self._overview),
             ("GET", "/blocked"): self.workers.page(self._blocked),
-            ("GET", "/messages"): self.workers.page(self._search),
-            ("GET", "/message"): self.workers.page(self._message),
             ("GET", "/chain"): self.workers.page(self._chain),
         }
 
@@ -68,25 +64,6 @@ class OutboxPages:
         status = self.operations.status(limit=_MAX_BLOCKED)
         subscribers = self.subscribers.readable(_MAX_BLOCKED_PER_SUBSCRIBER) or []
         return visit.render("blocked", status=status, subscribers=subscribers)
-
-    def _search(self, visit: Visit) -> Response:
-        if message_id := visit.query("id"):
-            return visit.redirect("/message", id=message_id)
-        statuses = [str(one) for one in OutboxStatus]
-        status, after_id = visit.choice("status", statuses), visit.number("after")
-        where = visit.message_filter(status)
-        page = self.operations.search(where, after_id=after_id, newest_first=True)
-        return visit.render("messages", page=page, status=status, statuses=statuses)
-
-    def _message(self, visit: Visit) -> Response:
-        message_id = visit.query("id")
-        detail = self.operations.message(message_id)
-        if detail is None:
-            problem = f"The outbox has no message {message_id!r}. It may have been purged."
-            raise HTTPException(HTTPStatus.NOT_FOUND, problem)
-        return visit.render(
-            "message", entry=detail.entry, timeline=detail.timeline, subscriber=None
-        )
 
     def _chain(self, visit: Visit) -> Response:
         any_id, until_id = visit.query("id"), visit.number("until_id")

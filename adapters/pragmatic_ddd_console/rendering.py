@@ -3,7 +3,7 @@
 import contextlib
 import datetime as dt
 import functools
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from http.client import responses
 from urllib.parse import urlencode
@@ -14,10 +14,11 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
+from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_console import security, text
 from pragmatic_ddd_console.menu import Menu
-from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+from pragmatic_ddd_sqlalchemy.operations import JobView, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.filters import parse_instant
 
 Page = Callable[["Visit"], Awaitable[Response]]
@@ -26,6 +27,7 @@ Routes = dict[tuple[str, str], Page]
 _KEYS = ("event_type", "aggregate_type", "aggregate_id", "error")
 _TIMES = ("since", "until")
 _SCOPE = ("subscriber", "consumer_group")
+_RESULT = ("done", "changed", "of", "subscriber", "result")
 _PARTICIPLES = {
     "replay": "Replayed",
     "skip": "Skipped",
@@ -46,6 +48,8 @@ def _templates() -> jinja2.Environment:
         lstrip_blocks=True,
     )
     environment.filters.update(text.FILTERS)
+    environment.tests["generated_key"] = is_default_job_key
+    environment.globals["zip"] = zip
     return environment
 
 
@@ -75,6 +79,7 @@ class Visit:
         request: The request.
         read_only: Whether actions are disabled.
         menu: The pages to offer.
+        jobs: Returns the jobs and events with these ids, for the rows of a table. It blocks.
         actor: The operator's name; empty before authentication.
         service: The service's name; empty before authentication.
         form: The fields of a POST request, once its origin and CSRF token have been checked.
@@ -83,6 +88,7 @@ class Visit:
     request: Request
     read_only: bool
     menu: Menu
+    jobs: Callable[[Iterable[str]], Mapping[str, JobView]]
     actor: str = ""
     service: str = ""
     form: Mapping[str, str] = attrs.field(factory=dict)
@@ -102,6 +108,11 @@ class Visit:
         return {name: value for name in (*_KEYS, *_TIMES) if (value := self.query(name))}
 
     @property
+    def result_query(self) -> dict[str, str]:
+        """The query parameters that describe the result of an action."""
+        return {name: value for name in _RESULT if (value := self.query(name))}
+
+    @property
     def scope(self) -> dict[str, str]:
         """The query parameters that name a durable subscriber, on one of its pages."""
         return {name: self.query(name) for name in _SCOPE} if _is_scoped(self.path) else {}
@@ -109,7 +120,7 @@ class Visit:
     @property
     def noun(self) -> str:
         """What an action on this page changes. A subscriber's actions also take retries."""
-        return "event" if self.scope else "dead letter"
+        return "event" if self.query("subscriber") else "dead letter"
 
     @property
     def result(self) -> str | None:
@@ -120,7 +131,7 @@ class Visit:
         changed, confirmed = self.number("changed") or 0, self.number("of") or 0
         result = f"{_PARTICIPLES[action]} {text.counted(changed, self.noun)}."
         if changed < confirmed:
-            cause = "claimed or resolved" if self.scope else "resolved"
+            cause = "claimed or resolved" if self.query("subscriber") else "resolved"
             result += f" Not changed: {confirmed - changed:,}, probably {cause} in the meantime."
         return result
 

@@ -16,6 +16,8 @@ from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
+    DeliveryPage,
+    MessageFilter,
     SubscriberOperations,
     SubscriberStatus,
 )
@@ -47,6 +49,30 @@ class SubscriberPages:
         """Return the subscribers, or ``None`` if the user may not read their tables."""
         return if_permitted(lambda: self._statuses(limit))
 
+    def dead_letters(self, where: MessageFilter) -> list[tuple[DeliveryOperations, DeliveryPage]]:
+        """Return the newest matching dead letters of each subscriber that has any."""
+        found = []
+        for status in self._statuses(1):
+            if not status.failed:
+                continue
+            subscriber = self.named(status.group, status.name)
+            page = subscriber.search(
+                where, statuses=[DeliveryStatus.FAILED], limit=_MAX_AGGREGATES, newest_first=True
+            )
+            if page.entries:
+                found.append((subscriber, page))
+        return found
+
+    def named(self, group: str, name: str) -> DeliveryOperations:
+        """Return the operations on one subscriber, or raise ``HTTPException``."""
+        # A service's console must not reach the other groups in a shared database.
+        if self.operations is None or self.operations.group not in (None, group):
+            raise HTTPException(HTTPStatus.NOT_FOUND, f"This console has no group {group!r}.")
+        try:
+            return attrs.evolve(self.operations, group=group).named(name)
+        except SubscriptionError as error:
+            raise HTTPException(HTTPStatus.NOT_FOUND, str(error)) from None
+
     def _statuses(self, limit: int) -> list[SubscriberStatus]:
         return [] if self.operations is None else self.operations.status(limit=limit)
 
@@ -74,11 +100,7 @@ class SubscriberPages:
             problem = f"This subscriber has no message {message_id!r}. It may have been purged."
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         return visit.render(
-            "message",
-            entry=detail.entry,
-            timeline=detail.timeline,
-            subscriber=subscriber.name,
-            waits_for=detail.waits_for,
+            "delivery", entry=detail.entry, timeline=detail.timeline, waits_for=detail.waits_for
         )
 
     async def _dead_letters(self, key: tuple[str, str], visit: Visit) -> Response:
@@ -102,11 +124,4 @@ class SubscriberPages:
         return visit.redirect("/subscriber")
 
     def _named(self, visit: Visit) -> DeliveryOperations:
-        operations, group = self.operations, visit.query("consumer_group")
-        # A service's console must not reach the other groups in a shared database.
-        if operations is None or operations.group not in (None, group):
-            raise HTTPException(HTTPStatus.NOT_FOUND, f"This console has no group {group!r}.")
-        try:
-            return attrs.evolve(operations, group=group).named(visit.query("subscriber"))
-        except SubscriptionError as error:
-            raise HTTPException(HTTPStatus.NOT_FOUND, str(error)) from None
+        return self.named(visit.query("consumer_group"), visit.query("subscriber"))

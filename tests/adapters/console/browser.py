@@ -1,12 +1,16 @@
-"""Chromium, and the demo for it to open."""
+"""Chromium, and the consoles for it to open."""
 
 import contextlib
 import signal
+import socket
 import subprocess
 import sys
+import threading
 
+import uvicorn
 from playwright.sync_api import sync_playwright
 
+from pragmatic_ddd_console import Console
 from tests import servers
 from tests.script import ROOT, child_environment
 
@@ -26,6 +30,21 @@ def chromium():
         browser = playwright.chromium.launch(executable_path=servers.chromium(), args=_FLAGS)
         with contextlib.closing(browser):
             yield browser
+
+
+@contextlib.contextmanager
+def served(app):
+    """Serve an application's console from a thread, and yield its address."""
+    console = Console(app, auth=lambda _: "operator")
+    server = uvicorn.Server(uvicorn.Config(console, log_config=None, ws="none", lifespan="off"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=server.run, args=[[listener]])
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}/"
+        finally:
+            server.should_exit = True
+            thread.join()
 
 
 @contextlib.contextmanager

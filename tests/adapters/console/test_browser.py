@@ -1,4 +1,4 @@
-"""The demo in Chromium."""
+"""The console in Chromium."""
 
 import contextlib
 import http.server
@@ -7,7 +7,10 @@ import threading
 import pytest
 from playwright.sync_api import expect
 
-from tests.adapters.console.browser import chromium, demo
+from pragmatic_ddd_sqlalchemy import create_sqlite_engine
+from tests.adapters.console.browser import chromium, demo, served
+from tests.adapters.sqlalchemy.durable.service import PATIENCE, Base
+from tests.adapters.sqlalchemy.operations.jobs.receipts import Receipts, SendReceipt
 
 pytestmark = pytest.mark.service("chromium")
 
@@ -33,6 +36,16 @@ def page(browser, address):
         page.goto(address)
         assert "token" not in page.url
         yield page
+
+
+@pytest.fixture
+def receipts(tmp_path):
+    engine = create_sqlite_engine(tmp_path / "shop.db")
+    receipts = Receipts(engine, settings={"durable.poll-interval": "50ms"})
+    Base.metadata.create_all(engine)
+    yield receipts
+    receipts.app.store.close()
+    engine.dispose()
 
 
 def reload_until(page, element):
@@ -93,6 +106,33 @@ def test_a_replayed_dead_letter_and_its_successors_are_handled(page):
     expect(page.get_by_role("status")).to_have_text("Replayed 1 event.")
     expect(timeline).to_have_text(["Done"] * 4, timeout=TIMEOUT_MS)
     assert problems == []
+
+
+def test_a_failed_receipt_is_found_read_and_replayed_with_four_clicks(browser, receipts):
+    receipts.closed_mailboxes.add(4711)
+    receipts.enqueue(*(SendReceipt(order_id=order_id) for order_id in range(4700, 4720)))
+    with receipts.app, served(receipts.app) as address, browser.new_context() as context:
+        assert receipts.app.wait_until_idle(PATIENCE)
+        page = context.new_page()
+        page.goto(address)
+
+        # The click into the search box stops the reloads, which would erase the text.
+        page.get_by_role("link", name="Pause updates to search").click()
+        expect(page.locator("meta[http-equiv=refresh]")).to_have_count(0)
+        expect(page.get_by_label("Id or fields")).to_be_focused()
+        page.keyboard.type("order_id=4711\n")
+        page.get_by_role("link", name="shop.send-receipt").click()
+        outcome = page.locator("main > header .badge")
+        expect(outcome).to_have_text("Failed")
+        expect(page.locator(".outcome .notice")).to_have_text("ValueError: mailbox unavailable")
+        expect(page.get_by_label("Traceback")).to_contain_text("in mail")
+        receipts.closed_mailboxes.clear()
+        page.get_by_role("link", name="Replay").click()
+        page.get_by_role("button", name="Replay 1 event").click()
+
+        expect(page.get_by_role("status")).to_have_text("Replayed 1 event.")
+        expect(outcome).to_have_text("Done", timeout=TIMEOUT_MS)
+    assert [job.order_id for job, _ in receipts.sent].count(4711) == 1
 
 
 def test_markup_is_text_and_a_foreign_request_changes_nothing(page):

@@ -13,8 +13,9 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_archive_table,
     outbox_table,
 )
-from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
+from tests.adapters.console.visitor import visitor_of
 from tests.databases import postgresql_engine
 
 pytestmark = pytest.mark.service("postgresql")
@@ -88,6 +89,18 @@ def test_unreadable_tables_stop_a_purge_but_not_a_resend(owner, store, caplog):
     assert OutboxOperations(store).resend(since=dt.datetime(2020, 1, 1, tzinfo=dt.UTC)) == 1
     assert "counting them needs SELECT" in caplog.text
     assert "may not read the subscribers' tables" in caplog.text
+
+
+def test_the_console_shows_the_outbox_if_the_durable_tables_are_unreadable(owner, store):
+    durable_tables(store.table.metadata)
+    store.table.metadata.create_all(owner)
+    visitor = visitor_of(store, subscribers=SubscriberOperations(store))
+
+    for path in ("/", "/failed"):
+        assert "may not read the tables of durable subscribers" in visitor.get(path).text
+    for path in ("/blocked", "/messages?status=FAILED", "/messages?q=order_id=1"):
+        assert visitor.get(path).is_success
+    assert "Published" in visitor.click(visitor.get("/messages"), "shop.order.paid").text
 
 
 def test_doctor_skips_the_durable_tables_that_the_user_may_not_read(owner, store):

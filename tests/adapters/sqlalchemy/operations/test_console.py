@@ -4,6 +4,7 @@ from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.durable.service import an_app, states
 from tests.adapters.sqlalchemy.operations.shop import GROUP, RETRY
+from tests.adapters.sqlalchemy.operations.test_missing_worker import miss_heartbeats, store_unsent
 
 SHIP = f"/subscriber?subscriber=ship&consumer_group={GROUP}"
 
@@ -22,6 +23,21 @@ def test_the_overview_leads_to_tracebacks_and_actions(shop, caplog):
     assert "skipped by operator: a test" in text_of(skipped)
     assert states(shop.engine) == [("PENDING", 0)] * 3 + [("SKIPPED", 1)]
     assert f"skip (subscriber 'ship' of '{GROUP}') by 'operator'" in caplog.text
+
+
+def test_a_missing_worker_and_the_work_in_the_outbox_are_shown(shop):
+    visitor = visitor_of(shop.app)
+    assert "No worker" not in visitor.get("/").text
+
+    miss_heartbeats(shop)
+    assert "ship No worker 0 0" in text_of(visitor.get("/"))
+    store_unsent(shop, "step", "step")
+    shop.ship.pause()
+
+    for path in ("/", "/blocked"):
+        assert "ship Paused No worker 2 0" in text_of(visitor.get(path))
+    assert "Events are waiting, but no process" in visitor.get(SHIP).text
+    assert "Pending 0 and 2 in the outbox" in text_of(visitor.get(SHIP))
 
 
 def test_only_an_operator_sees_the_name_of_the_service(shop):

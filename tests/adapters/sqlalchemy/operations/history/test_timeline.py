@@ -124,7 +124,7 @@ def test_the_console_shows_the_timeline_before_and_after_an_erasure(shop):
 
     page = visitor.click(visitor.get("/message?id=a2"), "Show history")
 
-    for text in ("Sent Archived", "ship · done", "ship : HTTP 503", "secret-a"):
+    for text in ("Published Archived", "ship · done", "ship : HTTP 503", "secret-a"):
         assert text in text_of(page)
     only_outbox = text_of(visitor_of(shop.outbox).get(PAGE))
     assert "2 events" in only_outbox

@@ -18,12 +18,13 @@ class SendReceipt(Job, name="shop.send-receipt"):
 class Receipts:
     def __init__(self, engine, **arguments):
         self.sent = []
+        self.closed_mailboxes = set()
         self.may_finish = threading.Event()
         router = Router()
 
         @router.subscriber("mail", retry=Retry(attempts=1))
         def mail(job: SendReceipt, context: MessageContext):
-            if job.order_id < 0:
+            if job.order_id < 0 or job.order_id in self.closed_mailboxes:
                 raise ValueError("mailbox unavailable")
             if job.order_id == SLOW_ORDER:
                 self.may_finish.wait(PATIENCE.total_seconds())

@@ -1,0 +1,146 @@
+"""The search for jobs and events, and the page of one of them at any stage."""
+
+import re
+from http import HTTPStatus
+from typing import NamedTuple
+
+import attrs
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from pragmatic_ddd.ports import OutboxEntry, OutboxStatus
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_console.permissions import if_permitted
+from pragmatic_ddd_console.rendering import Routes, Visit, checking_input
+from pragmatic_ddd_console.subscriber_pages import SubscriberPages
+from pragmatic_ddd_console.workers import Workers
+from pragmatic_ddd_sqlalchemy.operations import (
+    JobOperations,
+    JobView,
+    OutboxOperations,
+    Outcome,
+    TimerOperations,
+)
+from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import NotCancelled
+from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
+
+# A value may contain spaces, so a condition ends only where the next one begins.
+_BEFORE_CONDITION = re.compile(r"\s(?=[\w.-]+=)")
+
+
+class _Result(NamedTuple):
+    text: str
+    is_success: bool
+
+
+_RESULTS = {
+    "copied": _Result("Enqueued this copy of the job.", is_success=True),
+    "cancelled": _Result("Cancelled the job.", is_success=True),
+    "in_doubt": _Result(
+        "Cancelled the job, but an earlier attempt to publish it was not confirmed. If that "
+        "attempt has reached the broker, the job still runs.",
+        is_success=False,
+    ),
+    **{
+        reason.value: _Result(f"The job was not cancelled: {reason.description}.", is_success=False)
+        for reason in NotCancelled
+    },
+}
+
+
+@attrs.frozen
+class JobPages:
+    """The pages that show each job or event with its outcomes."""
+
+    jobs: JobOperations
+    outbox: OutboxOperations
+    subscribers: SubscriberPages
+    timers: TimerOperations | None
+    workers: Workers
+
+    def routes(self) -> Routes:
+        """Return the pages by method and path."""
+        return {
+            ("GET", "/messages"): self.workers.page(self._search),
+            ("GET", "/message"): self.workers.page(self._job),
+        }
+
+    def _search(self, visit: Visit) -> Response:
+        if message_id := visit.query("id"):
+            return visit.redirect("/message", id=message_id)
+        text = visit.query("q").strip()
+        # An id may contain "=" too, so it is tried first.
+        if text and self.jobs.find_all([text]):
+            return visit.redirect("/message", id=text)
+        if "=" in text:
+            return self._search_fields(visit, text)
+        return self._search_outbox(visit, text)
+
+    def _search_fields(self, visit: Visit, text: str) -> Response:
+        with checking_input():
+            conditions = filter(str.strip, _BEFORE_CONDITION.split(text))
+            page = self.jobs.search(
+                parse_fields(conditions), visit.message_filter(), after=visit.query("after") or None
+            )
+        return visit.render("field_search", page=page)
+
+    def _search_outbox(self, visit: Visit, key: str) -> Response:
+        statuses = [str(status) for status in OutboxStatus]
+        status = visit.choice("status", statuses)
+        after_id = visit.number("after")
+        where = visit.message_filter(status)
+        if key:
+            with checking_input():
+                where = attrs.evolve(where, aggregate_id=key)
+        page = self.outbox.search(where, after_id=after_id, newest_first=True)
+        failed = None
+        if status == OutboxStatus.FAILED and after_id is None:
+            of_deliveries = attrs.evolve(where, statuses=())
+            failed = if_permitted(lambda: self.subscribers.dead_letters(of_deliveries))
+        return visit.render(
+            "messages", page=page, status=status, statuses=statuses, failed=failed or []
+        )
+
+    def _job(self, visit: Visit) -> Response:
+        message_id = visit.query("id")
+        job = self.jobs.find(message_id)
+        if job is None:
+            problem = (
+                f"No job or event has the id {message_id!r}. It may have been purged, or cancelled "
+                "while it was scheduled."
+            )
+            raise HTTPException(HTTPStatus.NOT_FOUND, problem)
+        entry, timeline = self._outbox_rows(job)
+        timer = None
+        if entry is None and self.timers is not None:
+            timer = self.timers.find(message_id)
+        return visit.render(
+            "message",
+            job=job,
+            entry=entry,
+            timeline=timeline,
+            timer=timer,
+            message=self._delivered_message(job) if entry is None else entry.message,
+            result=_RESULTS.get(visit.query("result")),
+            can_run_again=self.jobs.can_run_again,
+            can_cancel=self.subscribers.operations is not None,
+        )
+
+    def _outbox_rows(self, job: JobView) -> tuple[OutboxEntry | None, tuple[OutboxEntry, ...]]:
+        """Return its row and its timeline, which may scan the table and so needs a real key."""
+        if job.key is None:
+            return self.outbox.store.find(job.message_id), ()
+        detail = self.outbox.message(job.message_id)
+        return (None, ()) if detail is None else (detail.entry, detail.timeline)
+
+    def _delivered_message(self, job: JobView) -> OutboxMessage | None:
+        """Return the message of a delivery that still has the payload."""
+        for state in job.subscribers:
+            if state.has_delivery and state.outcome is not Outcome.DONE:
+                try:
+                    subscriber = self.subscribers.named(state.group, state.subscriber)
+                except HTTPException:  # it was removed, and has left only finished deliveries
+                    continue
+                if delivery := subscriber.find(job.message_id):
+                    return delivery.message
+        return None
