@@ -10,7 +10,7 @@ import xml.etree.ElementTree as ET
 from tests.adapters.console.browser import chromium, demo
 from tests.script import ROOT
 
-_WIDTH, _HEIGHT = 1280, 980
+_WIDTH, _HEIGHT = 1280, 1160
 
 
 def main() -> None:
