@@ -118,10 +118,12 @@ def test_a_failed_receipt_is_found_read_and_replayed_with_four_clicks(browser, r
 
         # The click into the search box stops the reloads, which would erase the text.
         page.get_by_role("link", name="Pause updates to search").click()
+        page.wait_for_url("**paused=1")
         expect(page.locator("meta[http-equiv=refresh]")).to_have_count(0)
         expect(page.get_by_label("Id or fields")).to_be_focused()
         page.keyboard.type("order_id=4711\n")
         page.get_by_role("link", name="shop.send-receipt").click()
+        page.wait_for_url("**/message?*")
         outcome = page.locator("main > header .badge")
         expect(outcome).to_have_text("Failed")
         expect(page.locator(".outcome .notice")).to_have_text("ValueError: mailbox unavailable")
@@ -130,7 +132,7 @@ def test_a_failed_receipt_is_found_read_and_replayed_with_four_clicks(browser, r
         page.get_by_role("link", name="Replay").click()
         page.get_by_role("button", name="Replay 1 event").click()
 
-        expect(page.get_by_role("status")).to_have_text("Replayed 1 event.")
+        expect(page.get_by_role("status")).to_have_text("Replayed 1 event.", timeout=TIMEOUT_MS)
         expect(outcome).to_have_text("Done", timeout=TIMEOUT_MS)
     assert [job.order_id for job, _ in receipts.sent].count(4711) == 1
 
