@@ -11,6 +11,7 @@ from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobView, Outcome
 
 _OF_THE_FIRST_RUN = (
@@ -62,8 +63,11 @@ class JobDeclarations:
         job.__dict__.update(aggregate_id=key)
         # The application's headers function belongs to a request, and there is none here.
         encoding = attrs.evolve(self.encoding, headers=dict)
+        # A renamed job is recognized, and ordered by its key, only under its current name.
+        is_tick = message.aggregate_type == TICK_AGGREGATE_TYPE
+        aggregate_type = TICK_AGGREGATE_TYPE if is_tick else job.event_type
         copy = encoding.encode_occurrence(
-            job, dt.datetime.now(dt.UTC), aggregate_type=message.aggregate_type, event_id=new_id
+            job, dt.datetime.now(dt.UTC), aggregate_type=aggregate_type, event_id=new_id
         )
         headers = {
             name: value for name, value in message.headers.items() if name not in _OF_THE_FIRST_RUN

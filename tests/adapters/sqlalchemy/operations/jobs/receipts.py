@@ -10,7 +10,7 @@ from tests.adapters.sqlalchemy.durable.service import PATIENCE, an_app
 SLOW_ORDER = 999
 
 
-class SendReceipt(Job, name="shop.send-receipt"):
+class SendReceipt(Job, name="shop.send-receipt", aliases=("shop.mail-receipt",)):
     order_id: int
     details: dict[str, list[str]] = attrs.Factory(dict)
 

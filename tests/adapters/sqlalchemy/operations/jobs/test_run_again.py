@@ -4,7 +4,7 @@ import pytest
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_sqlalchemy.operations import JobOperations
-from tests.adapters.sqlalchemy.durable.service import TABLES, on_every_database, publish
+from tests.adapters.sqlalchemy.durable.service import TABLES, change, on_every_database, publish
 from tests.adapters.sqlalchemy.operations.jobs.receipts import Receipts, SendReceipt
 
 
@@ -38,6 +38,18 @@ def test_the_copy_keeps_a_chosen_key(receipts):
     receipts.work()
 
     assert receipts.jobs.find(receipts.jobs.run_again(first_id, by="ann")).key == "ann"
+
+
+def test_the_copy_of_a_renamed_job_is_a_job_with_the_new_name(receipts, database):
+    first_id = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=7))
+    receipts.work()
+    outbox = receipts.app.store.table
+    change(database, outbox, event_type="shop.mail-receipt", aggregate_type="shop.mail-receipt")
+
+    new_id = receipts.jobs.run_again(first_id, by="ann")
+
+    assert receipts.jobs.find(new_id).aggregate_type == "shop.send-receipt"
+    assert receipts.jobs.cancel([new_id], by="ann", reason="mistake").cancelled == (new_id,)
 
 
 def test_what_is_not_a_finished_job_is_refused(receipts, database):
