@@ -145,15 +145,15 @@ def show(
     detail: MessageDetail | DeliveryDetail | None
     with opened(app, database, table) as target:
         group = _group_of(target, subscriber, group)
-        found = target.jobs(group).find(message_id)
-        view = _of_subscriber([found] if found else [], subscriber).get(message_id)
-        if view is None:
-            raise CommandError(_not_found(message_id, subscriber))
         if subscriber is None:
             detail = target.operations.message(message_id, context=context)
         else:
             deliveries = target.subscribers(group).named(subscriber)
             detail = deliveries.message(message_id, context=context)
+        found = target.jobs(group).find(message_id)
+        view = _of_subscriber([found] if found else [], subscriber).get(message_id)
+        if view is None:
+            raise CommandError(_not_found(message_id, subscriber))
         views = _views_of(detail.timeline if detail else (), target, subscriber, group)
     if as_json:
         print_json(message_views.detail_json(view, detail, views))

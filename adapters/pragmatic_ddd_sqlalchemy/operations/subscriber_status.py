@@ -154,10 +154,11 @@ def has_tables(tables: Sequence[sa.Table], connection: sa.Connection) -> bool:
 
 def find_read_model_table(tables: DurableTables, connection: sa.Connection) -> sa.Table | None:
     """Return that optional table, unless it is missing or only another service may read it."""
-    return _if_readable(read_model_table(sa.MetaData(), tables.subscriptions.schema), connection)
+    return if_readable(read_model_table(sa.MetaData(), tables.subscriptions.schema), connection)
 
 
-def _if_readable(table: sa.Table, connection: sa.Connection) -> sa.Table | None:
+def if_readable(table: sa.Table, connection: sa.Connection) -> sa.Table | None:
+    """Return a table, unless it is missing or the user may not read it."""
     if not has_tables([table], connection):
         return None
     try:
@@ -207,9 +208,9 @@ def subscriber_statuses(
     subscriptions = tables.subscriptions
     status_at = tables.deliveries.c.status_at
     states = find_read_model_table(tables, connection)
-    rate_limits = _if_readable(rate_limit_table(sa.MetaData(), subscriptions.schema), connection)
+    rate_limits = if_readable(rate_limit_table(sa.MetaData(), subscriptions.schema), connection)
     unsent = {}
-    if outbox is not None and _if_readable(outbox, connection) is not None:
+    if outbox is not None and if_readable(outbox, connection) is not None:
         unsent = unsent_by_name(connection, outbox)
     for name in names:
         turns = {} if rate_limits is None else last_turns(connection, rate_limits, name)

@@ -18,7 +18,7 @@ from pragmatic_ddd.application.arguments import (
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_sqlalchemy.errors import is_permission_error
+from pragmatic_ddd_sqlalchemy.errors import is_missing_table_error, is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import DEFAULT_TIMEOUT, JobCancellation
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import CancelReport
@@ -29,7 +29,7 @@ from pragmatic_ddd_sqlalchemy.operations.jobs.search import FieldSearch
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobPage, JobView
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables, if_readable
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys
 from pragmatic_ddd_sqlalchemy.tables import ERASED
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
@@ -45,7 +45,8 @@ class JobOperations:
     """Finds jobs and events at every stage, and cancels or repeats jobs. Thread-safe.
 
     The methods block, with an async engine too, and raise ``OutboxStoreError`` if the database
-    fails. If the durable tables are missing or may not be read, it knows only the outbox.
+    fails. If the durable tables are missing or may not be read, it knows only the outbox. If that
+    applies to the outbox, it can only find timers and deliveries by id.
 
     Args:
         subscribers: Provides the store, the tables and the consumer group.
@@ -250,23 +251,31 @@ class JobOperations:
 
     def _read(self, work: Callable[[OutcomeReader, sa.Connection], T]) -> T:
         tables = self._subscribers.tables
+        outbox = self._subscribers.store.table
 
-        def read(connection: sa.Connection, *, is_permitted: bool) -> T:
+        def read(connection: sa.Connection, *, has_outbox: bool, is_permitted: bool) -> T:
             needed = [*tables.of_subscribers, tables.timers]
-            is_durable = is_permitted and has_tables(needed, connection)
+            is_durable = is_permitted and not self._only_outbox and has_tables(needed, connection)
             reader = OutcomeReader(
-                timers=self._rows, group=self._subscribers.group, is_durable=is_durable
+                timers=self._rows,
+                group=self._subscribers.group,
+                is_durable=is_durable,
+                has_outbox=has_outbox or not is_durable,  # with neither, report the outbox's error
             )
             return work(reader, connection)
 
         try:
             return self._transactions.read(
-                functools.partial(read, is_permitted=not self._only_outbox)
+                functools.partial(read, has_outbox=True, is_permitted=True)
             )
         except OutboxStoreError as error:
-            if not is_permission_error(error):  # they may be another service's tables
+            if not (is_permission_error(error) or is_missing_table_error(error, outbox)):
                 raise
-            return self._transactions.read(functools.partial(read, is_permitted=False))
+        # Either the durable tables are another service's, or this is a consumer without an outbox.
+        has_outbox = self._transactions.read(functools.partial(if_readable, outbox)) is not None
+        return self._transactions.read(
+            functools.partial(read, has_outbox=has_outbox, is_permitted=not has_outbox)
+        )
 
 
 def _reads_durable_tables(reader: OutcomeReader, connection: sa.Connection) -> bool:

@@ -69,11 +69,13 @@ class OutcomeReader:
         timers: Provides the tables, the name of the outbox and the clock.
         group: The consumer group, or ``None`` for all.
         is_durable: Whether the durable tables can be read.
+        has_outbox: Whether the outbox can be read.
     """
 
     timers: TimerRows
     group: str | None
     is_durable: bool
+    has_outbox: bool
 
     def read(self, connection: sa.Connection, ids: Collection[str]) -> dict[str, JobView]:
         """Return the views of the ids that any table has, in the order of ``ids``."""
@@ -81,8 +83,9 @@ class OutcomeReader:
         now = self.timers.clock(database_time(connection, outbox))
         # In the order in which events move, so that none is missed between two statements.
         sources = {row.message_id: (row, _of_timer(row)) for row in self._timers(connection, ids)}
-        for row in _rows(connection, outbox, _OUTBOX_COLUMNS, ids):
-            sources[row.message_id] = (row, _of_outbox_row(row))
+        if self.has_outbox:
+            for row in _rows(connection, outbox, _OUTBOX_COLUMNS, ids):
+                sources[row.message_id] = (row, _of_outbox_row(row))
         deliveries = self._deliveries(connection, ids)
         running = self._running(connection, deliveries, now)
         registered = self.subscribers_of(
@@ -102,6 +105,8 @@ class OutcomeReader:
 
     def explained(self, connection: sa.Connection, view: JobView) -> JobView:
         """Add the reason to each subscriber for which the event is waiting."""
+        if not self.has_outbox:
+            return view
         reasons = {}
         waiting = [state for state in view.subscribers if state.outcome is Outcome.WAITING]
         for group in {state.group for state in waiting}:

@@ -93,3 +93,21 @@ def test_run_again_names_the_subscribers_and_asks(run, receipts):
 
     assert [job.event_id for job, _ in receipts.sent] == [job_id, new_id]
     run(f"run-again {job_id} --database {receipts.app.engine.url}").assert_error(1, "pass --app")
+
+
+def test_a_subscribers_rows_are_listed_and_shown_without_the_outbox(run, receipts):
+    """A consumer's database user needs no privilege on it."""
+    failed = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=-1))
+    blocked = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=2))
+    receipts.work()
+    receipts.app.store.table.drop(receipts.app.engine)
+
+    listed = run("list --subscriber mail --json").json["messages"]
+    shown = run(f"show {blocked} --subscriber mail --json").json
+
+    assert [(row["message_id"], row["outcome"]) for row in listed] == [
+        (failed, "failed"),
+        (blocked, "waiting"),
+    ]
+    assert (shown["status"], shown["fields"]["order_id"]) == ("PENDING", 2)
+    run("show unknown").assert_error(1, "outbox_message does not exist")

@@ -131,7 +131,17 @@ def test_a_database_without_the_durable_tables_has_only_the_outbox(new_engine, t
 
 
 @on_postgresql
-def test_a_user_who_may_read_only_the_outbox_is_told_no_more(receipts, database, new_engine):
+@pytest.mark.parametrize(
+    ("granted", "outcome"),
+    [
+        ("outbox_message, durable_timer, durable_delivery", "published"),
+        ("durable_timer, durable_delivery, durable_queue, durable_subscription", "failed"),
+    ],
+    ids=["relay", "consumer"],
+)
+def test_the_outcome_comes_from_the_tables_that_the_user_may_read(
+    receipts, database, new_engine, granted, outcome
+):
     job_id = receipts.enqueue(SendReceipt(order_id=-1))
     receipts.work()
     role = f"ops_{secrets.token_hex(4)}"
@@ -139,14 +149,15 @@ def test_a_user_who_may_read_only_the_outbox_is_told_no_more(receipts, database,
     with database.begin() as connection:
         connection.exec_driver_sql(
             f"CREATE USER {role} PASSWORD '{role}'; GRANT USAGE ON SCHEMA {schema} TO {role}; "
-            f"GRANT SELECT ON outbox_message, durable_timer, durable_delivery TO {role}"
+            f"GRANT SELECT ON {granted} TO {role}"
         )
     store = SqlAlchemyOutboxStore(new_engine(database.url.set(username=role, password=role)))
     try:
-        page = JobOperations(SubscriberOperations(store)).search({"order_id": -1})
+        jobs = JobOperations(SubscriberOperations(store))
+        assert jobs.find(job_id).outcome == outcome
+        if "outbox_message" in granted:
+            assert jobs.search({"order_id": -1}).jobs == (jobs.find(job_id),)
     finally:
         store.close()
         with database.begin() as connection:
             connection.exec_driver_sql(f"DROP OWNED BY {role}; DROP USER {role}")
-
-    assert [(view.message_id, view.outcome) for view in page.jobs] == [(job_id, "published")]
