@@ -60,6 +60,8 @@ def cancel(
         keys = event_type, aggregate_type, aggregate_id, error
         where = options.filter_of(target.operations.database_time, keys, since, until, deletes=True)
         check_selection("cancel", message_ids, where, select_all=select_all)
+        tables = target.subscribers().tables
+        target.require(*tables.of_subscribers, tables.timers)
         cancellation = target.jobs(group)._cancellation(subscriber)  # noqa: SLF001
         try:
             report = cancellation.select(message_ids or where)

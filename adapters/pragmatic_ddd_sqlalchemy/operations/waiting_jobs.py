@@ -11,15 +11,16 @@ from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql, by_status
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 
 
 @attrs.frozen(kw_only=True)
 class WaitingJobs:
     """The number of jobs at each stage, by name. Dead letters are not counted."""
 
-    scheduled: Counter[str]
-    unsent: Counter[str]
-    stored: Counter[str]
+    scheduled: Counter[str] = attrs.Factory(Counter)
+    unsent: Counter[str] = attrs.Factory(Counter)
+    stored: Counter[str] = attrs.Factory(Counter)
 
 
 def count_waiting_jobs(
@@ -32,6 +33,9 @@ def count_waiting_jobs(
     """Count the matching jobs, or only those that a subscriber takes."""
     timers = tables.timers
     deliveries = tables.deliveries
+    # Operations on subscribers need no outbox, and an outbox needs no durable tables.
+    if not (has_tables([outbox], connection) and has_tables([timers, deliveries], connection)):
+        return WaitingJobs()
     dialect = connection.dialect
     scheduled = sa.select(timers.c.event_type).where(
         timers.c.outbox == outbox.name,

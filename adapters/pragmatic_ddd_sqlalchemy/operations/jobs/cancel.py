@@ -107,7 +107,8 @@ class JobCancellation:
         ids = [] if isinstance(jobs, MessageFilter) else checked_ids("jobs", jobs)
         if where is not None:
             self._check_filter(where)
-        if not self._transactions.read(functools.partial(has_tables, self._tables)):
+        needed = [*self._tables.of_subscribers, self._tables.timers]
+        if not self._transactions.read(functools.partial(has_tables, needed)):
             return CancelReport(matched=(), ignored=dict.fromkeys(ids, NotCancelled.NOT_FOUND))
         if where is not None:
             ids = self._transactions.read(

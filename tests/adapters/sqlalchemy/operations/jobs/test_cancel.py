@@ -428,6 +428,16 @@ def test_a_removal_counts_the_jobs_that_it_leaves(service, cli):
     assert receipts.endswith("another subscriber needs them")
 
 
+def test_only_cancel_needs_the_right_outbox_table(service, cli):
+    service.enqueue(Newsletter())
+    service.app.subscribers.named("mail").pause()
+    service.stop_serving()
+    target = "--yes", "--table", "missing", "--database", service.url
+
+    cli("cancel --all --reason mistake", *target).assert_error(1, "table missing is missing")
+    assert cli("subscribers remove mail", *target).code == 0
+
+
 @on_servers
 @pytest.mark.parametrize(
     "count", [600, pytest.param(50_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
