@@ -17,7 +17,6 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_non_blank, check_type, checked_ids
-from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd.ports.outbox_message import OutboxMode, OutboxStatus
@@ -30,13 +29,13 @@ from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
 from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import CancelReport, NotCancelled
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_rows import (
-    DeclaredNames,
     DeliveryStage,
     JobRowReader,
     JobRows,
     OutboxStage,
     TimerStage,
 )
+from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
@@ -61,7 +60,7 @@ class JobCancellation:
     Args:
         subscribers: Provides the store, the tables, the group and the batch size.
         subscriber: Cancels the jobs only for this subscriber.
-        event_classes: The application's classes, without which only the rows show what is a job.
+        declared: The application's names, without which only the rows show what is a job.
         timers: The application's timers.
 
     Raises:
@@ -72,7 +71,7 @@ class JobCancellation:
         self,
         subscribers: SubscriberOperations,
         subscriber: str | None = None,
-        event_classes: Iterable[type[DomainEvent]] = (),
+        declared: DeclaredNames | None = None,
         timers: TimerRows | None = None,
     ) -> None:
         self._store = subscribers.store
@@ -83,7 +82,7 @@ class JobCancellation:
         self._group = (
             subscribers.group if subscriber is None else subscribers.named(subscriber).group
         )
-        self._declared = DeclaredNames.of(event_classes)
+        self._declared = declared or DeclaredNames()
         self._timers = timers or TimerRows(self._tables, self._store)
         self._reader = JobRowReader(self._store.table, self._tables, self._timers.outbox)
         self._lock_timers = BatchSql(self._tables.timers).select(

@@ -5,14 +5,12 @@ no later than the previous one ends. Reading the stages in that order therefore 
 """
 
 import datetime as dt
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Self, TypedDict
+from collections.abc import Iterator, Sequence
+from typing import Any, TypedDict
 
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.domain import DomainEvent, Job
-from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE, TimerKind
@@ -20,6 +18,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, by_status
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, StoredTime, TimerKey
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
@@ -65,23 +64,6 @@ class DeliveryStage(_Stage, DeliveryReference):
     status: str
 
 
-@attrs.frozen
-class DeclaredNames:
-    """The names and aliases that an application declares. Both are empty without one."""
-
-    jobs: set[str] = attrs.Factory(set)
-    events: set[str] = attrs.Factory(set)
-
-    @classmethod
-    def of(cls, event_classes: Iterable[type[DomainEvent]]) -> Self:
-        """Divide the names into those of jobs and those of domain events."""
-        declared = cls()
-        for event_class in event_classes:
-            names = declared.jobs if issubclass(event_class, Job) else declared.events
-            names.update([event_class.event_type, *event_class.event_aliases])
-        return declared
-
-
 @attrs.define
 class JobRows:
     """The rows under one message id. They may belong to a domain event."""
@@ -107,10 +89,8 @@ class JobRows:
             return False
         if self.timer is not None and self.timer["kind"] != TimerKind.EVENT:
             return False
-        name = self.first["event_type"]
-        if self.first["aggregate_type"] == TICK_AGGREGATE_TYPE:
-            return name in declared.jobs or is_default_job_key(self.first["aggregate_id"])
-        return self.first["aggregate_type"] == name and name not in declared.events
+        first = self.first
+        return declared.is_job(first["event_type"], first["aggregate_type"], first["aggregate_id"])
 
 
 class JobRowReader:

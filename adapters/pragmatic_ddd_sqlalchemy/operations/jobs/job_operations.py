@@ -23,6 +23,7 @@ from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import DEFAULT_TIMEOUT, JobCancellation
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import CancelReport
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import FieldFilter
+from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.operations.jobs.outcomes import OutcomeReader
 from pragmatic_ddd_sqlalchemy.operations.jobs.repetition import JobDeclarations, check_finished
 from pragmatic_ddd_sqlalchemy.operations.jobs.search import FieldSearch
@@ -68,6 +69,7 @@ class JobOperations:
         self._rows = rows or TimerRows(subscribers.tables, subscribers.store)
         self._declarations = declarations
         self._only_outbox = only_outbox
+        self._names = DeclaredNames.of(() if declarations is None else declarations.event_classes)
         self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
 
     @property
@@ -226,8 +228,7 @@ class JobOperations:
 
     def _cancellation(self, subscriber: str | None = None) -> JobCancellation:
         """Return the two steps of ``cancel``, between which a caller can ask for confirmation."""
-        classes = () if self._declarations is None else self._declarations.event_classes
-        return JobCancellation(self._subscribers, subscriber, classes, self._rows)
+        return JobCancellation(self._subscribers, subscriber, self._names, self._rows)
 
     def _finished_job(self, message_id: str) -> tuple[JobDeclarations, OutboxMessage]:
         if self._declarations is None:
@@ -261,6 +262,7 @@ class JobOperations:
                 group=self._subscribers.group,
                 is_durable=is_durable,
                 has_outbox=has_outbox or not is_durable,  # with neither, report the outbox's error
+                names=self._names,
             )
             return work(reader, connection)
 

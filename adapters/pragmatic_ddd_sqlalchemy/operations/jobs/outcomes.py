@@ -14,6 +14,7 @@ from pragmatic_ddd_sqlalchemy.operations.event_progress import AwaitedEvent, Eve
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate, held_aggregates
 from pragmatic_ddd_sqlalchemy.operations.history.aggregate_rows import in_parts
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import document_of, user_fields
+from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobView, Outcome, SubscriberOutcome
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import find_read_model_table
 from pragmatic_ddd_sqlalchemy.rows import utc
@@ -70,12 +71,14 @@ class OutcomeReader:
         group: The consumer group, or ``None`` for all.
         is_durable: Whether the durable tables can be read.
         has_outbox: Whether the outbox can be read.
+        names: Tells jobs from domain events.
     """
 
     timers: TimerRows
     group: str | None
     is_durable: bool
     has_outbox: bool
+    names: DeclaredNames
 
     def read(self, connection: sa.Connection, ids: Collection[str]) -> dict[str, JobView]:
         """Return the views of the ids that any table has, in the order of ``ids``."""
@@ -98,9 +101,9 @@ class OutcomeReader:
             if message_id in sources:
                 source, publication = sources[message_id]
                 outcomes += _expected(registered.get(source.event_type, ()), outcomes, publication)
-                views[message_id] = _view([source, *rows], outcomes, publication)
+                views[message_id] = _view([source, *rows], outcomes, publication, self.names)
             elif rows:
-                views[message_id] = _view(rows, outcomes, None)
+                views[message_id] = _view(rows, outcomes, None, self.names)
         return views
 
     def explained(self, connection: sa.Connection, view: JobView) -> JobView:
@@ -258,7 +261,10 @@ def _expected(
 
 
 def _view(
-    rows: Sequence[_Row], subscribers: Sequence[SubscriberOutcome], publication: _Publication | None
+    rows: Sequence[_Row],
+    subscribers: Sequence[SubscriberOutcome],
+    publication: _Publication | None,
+    names: DeclaredNames,
 ) -> JobView:
     states: list[SubscriberOutcome | _Publication] = [*subscribers]
     # A row can fail in the outbox after the durable subscribers have stored it.
@@ -273,6 +279,7 @@ def _view(
         event_type=first.event_type,
         aggregate_type=first.aggregate_type,
         aggregate_id=first.aggregate_id,
+        is_job=names.is_job(first.event_type, first.aggregate_type, first.aggregate_id),
         fields=None if document is None else user_fields(document),
         created_at=utc(first.created_at),
         outcome=leading.outcome,

@@ -60,8 +60,9 @@ class JobView:
     Attributes:
         message_id: Its id.
         event_type: Its name.
-        aggregate_type: The aggregate's name. For a job, it equals ``event_type``.
+        aggregate_type: The aggregate's name. For an enqueued job, it equals ``event_type``.
         aggregate_id: The aggregate's id, or the job's key, which may be generated.
+        is_job: Whether it is a job. Only an application recognizes the tick of a cron job.
         fields: The user's fields as they are stored, or ``None`` if the payload is encrypted,
             erased or no longer kept.
         created_at: When it was stored in the first table that still has it.
@@ -74,16 +75,12 @@ class JobView:
     event_type: str
     aggregate_type: str
     aggregate_id: str
+    is_job: bool
     fields: Mapping[str, object] | None
     created_at: dt.datetime
     outcome: Outcome
     error: str | None
     subscribers: tuple[SubscriberOutcome, ...]
-
-    @property
-    def is_job(self) -> bool:
-        """Whether it is stored as a job, not as the event of an aggregate."""
-        return self.aggregate_type == self.event_type
 
     @property
     def key(self) -> str | None:

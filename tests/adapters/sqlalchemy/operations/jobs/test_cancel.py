@@ -317,6 +317,7 @@ def test_domain_events_are_refused(service, cli):
     by_type = cli("cancel --type durable.step --reason mistake --yes --database", service.url)
 
     assert by_id.ignored == {ping.event_id: "domain_event", "unknown": "not_found"}
+    assert not service.app.jobs.find(ping.event_id).is_job
     assert by_type.code == 1
     assert "a domain event, not a job" in by_type.err
     assert service.app.jobs.cancel(MessageFilter(), **WHY).matched == ()
@@ -339,6 +340,7 @@ def test_the_tick_of_a_cron_job_is_cancelled_and_its_schedule_stays(service):
 
     assert (len(report.cancelled), report.ignored) == (1, {schedule: "schedule"})
     assert app.timers.find(schedule) is not None
+    assert app.jobs.find(report.cancelled[0]).is_job
 
 
 def test_a_resend_runs_no_cancelled_job_but_a_replay_out_of_order_does(service):
