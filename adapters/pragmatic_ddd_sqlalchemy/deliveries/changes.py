@@ -6,6 +6,7 @@ No statement waits for a lock. What another transaction holds is tried again in 
 import datetime as dt
 import functools
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
@@ -238,7 +239,9 @@ class DeliveryChanges:
         free = [row for row in wanted if row["queue_key"] not in busy and row["id"] not in held_ids]
         locked = {row["id"]: row for row in self._lock.fetch(connection, free)}
         changed = change(connection, now, list(locked.values()))
-        self._reschedule_unclaimed(connection, queues)
+        changed_ids = {row["id"] for row in changed}
+        emptied = _emptied(queues, [row for row in wanted if row["id"] in changed_ids])
+        self._reschedule_unclaimed(connection, queues, emptied)
         return _Outcome(changed, [row for row in wanted if row["id"] not in locked])
 
     def _lease_ends(
@@ -276,16 +279,33 @@ class DeliveryChanges:
         self._reschedule_unclaimed(connection, queues)
         return busy
 
-    def _reschedule_unclaimed(self, connection: sa.Connection, queues: dict[str, QueueRow]) -> None:
-        self._queues.reschedule(
-            connection, [queue for queue in queues.values() if not queue["claim_token"]]
-        )
+    def _reschedule_unclaimed(
+        self,
+        connection: sa.Connection,
+        queues: dict[str, QueueRow],
+        finished: dict[str, int] | None = None,
+    ) -> None:
+        unclaimed = [queue for queue in queues.values() if not queue["claim_token"]]
+        self._queues.reschedule(connection, unclaimed, finished)
 
     def _set(
         self, connection: sa.Connection, rows: Sequence[_LockedDelivery], **values: object
     ) -> None:
         changes = [{"id": row["id"], **values} for row in rows]
         self._sql.update(" ".join(values)).execute(connection, changes)
+
+
+def _emptied(queues: dict[str, QueueRow], changed: Sequence[_FoundDelivery]) -> dict[str, int]:
+    """Return the length of each queue whose deliveries have all changed.
+
+    ``reschedule`` then checks those positions at once, instead of searching each queue for a head.
+    """
+    counts = Counter(row["queue_key"] for row in changed)
+    return {
+        key: counts[key]
+        for key, queue in queues.items()
+        if counts[key] == queue["tail"] - queue["head"]
+    }
 
 
 def _claimed(queue: QueueRow | None) -> range:

@@ -234,6 +234,24 @@ def test_a_claimed_delivery_is_cancelled_only_if_its_worker_releases_it(service)
     assert not queues[running].is_revoked
 
 
+def test_a_batch_of_jobs_without_keys_takes_no_statement_for_each(service):
+    service.enqueue(*(Newsletter() for _ in range(100)))
+    service.relay()
+    queries = []
+
+    def record(_connection, _cursor, statement, *_):
+        queries.append(statement)
+
+    sa.event.listen(sa.Engine, "before_cursor_execute", record)
+    try:
+        assert len(service.app.jobs.cancel(NEWSLETTERS, **WHY).cancelled) == 100
+    finally:
+        sa.event.remove(sa.Engine, "before_cursor_execute", record)
+
+    assert 0 < len(queries) < 100
+    assert rows(service.engine, "SELECT * FROM durable_queue") == []
+
+
 def test_a_cancellation_releases_no_job_that_it_has_yet_to_cancel(service, monkeypatch):
     first, second = service.enqueue(Receipt(aggregate_id="key"), Receipt(aggregate_id="key"))
     service.relay()
