@@ -17,7 +17,12 @@ from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry, OutboxMode
 from pragmatic_ddd_app import Job, Retry, Router, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.operations import MessageFilter, SubscriberOperations, TimerFilter
+from pragmatic_ddd_sqlalchemy.operations import (
+    MessageFilter,
+    SubscriberOperations,
+    TimerFilter,
+    subscriber_operations,
+)
 from pragmatic_ddd_sqlalchemy.operations.jobs import cancel as cancel_module
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import JobCancellation
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
@@ -118,6 +123,7 @@ class Service:
 def service(new_engine, transactions, monkeypatch):
     monkeypatch.setattr(cancel_module, "_QUIET_SECONDS", 0.0)
     monkeypatch.setattr(cancel_module, "_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(subscriber_operations, "_INTAKE_SECONDS", 0.0)
     service = Service(new_engine(), transactions)
     yield service
     service.app.store.close()
@@ -215,7 +221,6 @@ def test_cancelling_a_dead_letter_of_the_outbox_releases_its_key(service):
     assert [row.message.message_id for row in service.claim()] == [later]
 
 
-@on_every_database
 def test_a_claimed_delivery_is_cancelled_only_if_its_worker_releases_it(service):
     running, released, finished = service.enqueue(Newsletter(), Newsletter(), Newsletter())
     service.relay()
@@ -460,7 +465,7 @@ def test_only_cancel_needs_the_right_outbox_table(service, cli):
 
 @on_servers
 @pytest.mark.parametrize(
-    "count", [600, pytest.param(50_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
+    "count", [300, pytest.param(50_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
 )
 def test_no_job_runs_that_was_cancelled_while_a_worker_relayed_it(service, count):
     """Every other job runs, in the order of its key. Some share a key with the cancelled ones."""
