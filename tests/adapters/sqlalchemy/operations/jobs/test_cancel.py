@@ -239,6 +239,21 @@ def test_a_claimed_delivery_is_cancelled_only_if_its_worker_releases_it(service)
     assert not queues[running].is_revoked
 
 
+def test_a_job_is_reported_if_one_subscriber_finishes_it_after_the_selection(service):
+    earlier, later = service.enqueue(Receipt(), Receipt())
+    service.relay()
+    claimed = claim(service.deliveries, "mail", event_type=Receipt.event_type)
+    queues = {queue.deliveries[0].message.message_id: queue for queue in claimed}
+    finish(service.deliveries, [queues[earlier]])
+    cancellation = service.app.jobs._cancellation()
+    cancellation.select(MessageFilter())
+    finish(service.deliveries, [queues[later]])
+
+    report = cancellation.run(**WHY)
+
+    assert (report.cancelled, report.left) == ((earlier,), {later: "finished"})
+
+
 def test_a_batch_of_jobs_without_keys_takes_no_statement_for_each(service):
     service.enqueue(*(Newsletter() for _ in range(100)))
     service.relay()
