@@ -50,6 +50,23 @@ def own_database(name: str, folder: Path) -> Iterator[str]:
     admin.dispose()
 
 
+@contextmanager
+def user_with(admin: sa.Engine, grant: str) -> Iterator[str]:
+    """Create a PostgreSQL user with one grant, such as ``SELECT ON notes``, and yield its URL."""
+    user = f"ops_{secrets.token_hex(4)}"
+    schema = sa.inspect(admin).default_schema_name
+    with admin.begin() as connection:
+        connection.exec_driver_sql(
+            f"CREATE USER {user} PASSWORD '{user}'; GRANT USAGE ON SCHEMA {schema} TO {user}; "
+            f"GRANT {grant} TO {user}"
+        )
+    try:
+        yield admin.url.set(username=user, password=user).render_as_string(hide_password=False)
+    finally:
+        with admin.begin() as connection:
+            connection.exec_driver_sql(f"DROP OWNED BY {user}; DROP USER {user}")
+
+
 def start_in_wal_mode(engine: sa.Engine) -> None:
     """Switch a new SQLite file to WAL mode. Once it has tables, the switch logs a warning."""
     if engine.dialect.name == "sqlite":

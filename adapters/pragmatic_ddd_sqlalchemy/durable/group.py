@@ -67,6 +67,14 @@ class Group:
                 found.setdefault(name, set()).add(row["subscriber"])
         return found
 
+    def count_dependents(self, subscriber: str) -> int:
+        """Count the direct and indirect dependents, of which each has fewer than the subscriber."""
+        dependents = self.dependents()
+        names = [subscriber]
+        for name in names:  # it grows
+            names += dependents.get(name, set()).difference(names)
+        return len(names) - 1
+
     def is_paused(self, subscriber: str) -> bool:
         """Return whether an operator has paused a subscriber."""
         return any(row["is_paused"] for row in self._rows_of(subscriber))

@@ -11,7 +11,7 @@ from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql, by_status
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import if_readable
 
 
 @attrs.frozen(kw_only=True)
@@ -34,7 +34,7 @@ def count_waiting_jobs(
     timers = tables.timers
     deliveries = tables.deliveries
     # Operations on subscribers need no outbox, and an outbox needs no durable tables.
-    if not (has_tables([outbox], connection) and has_tables([timers, deliveries], connection)):
+    if any(if_readable(table, connection) is None for table in (outbox, timers, deliveries)):
         return WaitingJobs()
     dialect = connection.dialect
     scheduled = sa.select(timers.c.event_type).where(

@@ -199,11 +199,7 @@ class Erasure:
 
     def _count_dependents(self, subscriber: SubscriberSql) -> int:
         subscriptions = SubscriptionRows(subscriber.tables.subscriptions, subscriber.group)
-        dependents = self.transactions.read(subscriptions.read).dependents()
-        names = [subscriber.name]
-        for name in names:  # it grows
-            names += dependents.get(name, set()).difference(names)
-        return len(names) - 1
+        return self.transactions.read(subscriptions.read).count_dependents(subscriber.name)
 
     def _erase_deliveries(self, rows: Sequence[FoundDelivery], connection: sa.Connection) -> None:
         subscriptions = self.search.timers.tables.subscriptions

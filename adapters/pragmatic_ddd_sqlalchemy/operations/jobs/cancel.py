@@ -113,7 +113,7 @@ class JobCancellation:
             ids = self._transactions.read(
                 functools.partial(self._reader.matching_ids, where, self._group, self._subscriber)
             )
-        by_key: dict[tuple[str, str], list[str]] = defaultdict(list)
+        by_key: dict[tuple[str, str], dict[str, tuple[int, int]]] = defaultdict(dict)
         left = {}
         ignored = {}
         for batch in self._batches(list(dict.fromkeys(ids))):
@@ -127,12 +127,17 @@ class JobCancellation:
                 elif reason := self._why_ignored(job):
                     ignored[message_id] = reason
                 else:
-                    by_key[job.first["aggregate_type"], job.first["aggregate_id"]] += [message_id]
+                    key = job.first["aggregate_type"], job.first["aggregate_id"]
+                    by_key[key][message_id] = job.position
                     self._done_before.update(row["id"] for row in self._done(job))
                     if (obstacle := self._obstacle(job)) in _UNREACHABLE:
                         left[message_id] = obstacle
         # The newest of a key goes first, because cancelling an older one may release it.
-        matched = tuple(message_id for queue in by_key.values() for message_id in reversed(queue))
+        matched = tuple(
+            message_id
+            for positions in by_key.values()
+            for message_id in sorted(positions, key=positions.__getitem__, reverse=True)
+        )
         self._selection = CancelReport(matched=matched, left=left, ignored=ignored)
         return self._selection
 
@@ -159,6 +164,7 @@ class JobCancellation:
             waiting = self._sweep(list(waiting), note, outcomes, on_progress)
             if waiting != before:
                 changed_at = time.monotonic()
+                continue
             is_quiet = time.monotonic() - changed_at > _QUIET_SECONDS
             # Unlike the other obstacles, a claim on an outbox row always ends.
             if is_quiet and NotCancelled.PUBLISHING not in waiting.values():
@@ -288,7 +294,9 @@ class JobCancellation:
     def _is_delivered(self, job: JobRows) -> bool:
         """Return whether the job has reached its groups. Each stores its deliveries at once."""
         reached = {row["consumer_group"] for row in job.deliveries}
-        groups = {group for group, _ in self._subscribers_of(job) if self._group in (None, group)}
+        groups = {group for group, _ in self._subscribers_of(job)}
+        if self._subscriber is not None:
+            groups &= {self._group}
         return bool(reached) and groups <= reached
 
     def _is_skipped(self, job: JobRows) -> bool:
@@ -318,13 +326,8 @@ class JobCancellation:
         return [row for row in self._own_deliveries(job) if row["status"] == DeliveryStatus.DONE]
 
     def _count_dependents(self, subscriber: tuple[str, str]) -> int:
-        """Count the direct and indirect dependents, of which each has fewer than the subscriber."""
         group, name = subscriber
-        dependents = self._groups[group].dependents() if group in self._groups else {}
-        names = [name]
-        for known in names:  # it grows
-            names += [other for other in dependents.get(known, ()) if other not in names]
-        return len(names)
+        return self._groups[group].count_dependents(name) if group in self._groups else 0
 
     def _locate(self, ids: Sequence[str]) -> Mapping[str, JobRows]:
         def read(connection: sa.Connection) -> dict[str, JobRows]:

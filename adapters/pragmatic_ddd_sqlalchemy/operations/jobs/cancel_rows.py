@@ -82,6 +82,15 @@ class JobRows:
         """When the row of the earliest stage was stored."""
         return utc(self.first["created_at"])
 
+    @property
+    def position(self) -> tuple[int, int]:
+        """Orders the jobs of one key, oldest first. The oldest outbox rows may be purged."""
+        if self.timer is not None:
+            return 2, 0
+        if self.outbox_row is not None:
+            return 1, self.outbox_row["id"]
+        return 0, min(row["id"] for row in self.deliveries)
+
     def is_job(self, declared: DeclaredNames) -> bool:
         """Return whether the rows are those of a job, or of a tick of a cron job."""
         rows = [self.outbox_row, *self.deliveries]

@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry, OutboxMode
 from pragmatic_ddd_app import Job, Retry, Router, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
@@ -40,6 +41,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, finish
+from tests.databases import user_with
 from tests.waiting import eventually
 
 WHY = {"by": "ops", "reason": "mistake"}
@@ -79,7 +81,7 @@ class Service:
         def audit(job: Receipt) -> None:
             self.ran.append(f"audit {job.label}")
 
-        settings = {"durable.poll-interval": "50ms", "durable.lease": "3s"}
+        settings = {"durable.poll-interval": "50ms"}
         self.app = an_app(engine, settings, routers=[self.router], events=[Step, Ping])
         self.engine = engine
         self.url = engine.url.render_as_string(hide_password=False)
@@ -332,6 +334,52 @@ def test_the_rows_that_another_subscriber_needs_are_left(service):
     ]
 
 
+def test_a_job_that_is_relayed_during_a_step_gets_another_step(service, monkeypatch):
+    ids = service.enqueue(Newsletter())
+    claimed = service.claim()
+    cancel = JobCancellation._cancel
+    steps = []
+
+    def cancel_and_relay(*arguments):
+        steps.append(cancel(*arguments))
+        if len(steps) == 2:
+            service.relay(claimed)
+
+    monkeypatch.setattr(JobCancellation, "_cancel", cancel_and_relay)
+
+    assert service.app.jobs.cancel(ids, **WHY).cancelled == tuple(ids)
+
+
+def test_the_newest_job_of_a_key_goes_first_whatever_the_order_of_the_ids(service):
+    ids = service.enqueue(Newsletter(aggregate_id="key"), Newsletter(aggregate_id="key"))
+    ids += service.enqueue(Newsletter(aggregate_id="key"), after=HOUR)
+
+    for given in (ids, ids[::-1]):
+        assert list(service.app.jobs.cancel(given, **WHY, dry_run=True).matched) == ids[::-1]
+
+
+def test_a_job_that_another_group_has_yet_to_receive_is_reported(service, transactions):
+    billing = SqlAlchemyDeliveryStore(transactions, TABLES, "billing", HOUR)
+    billing.register([Registration(subscriber="bill", event_type=Newsletter.event_type)])
+    [job_id] = service.enqueue(Newsletter())
+    service.relay()
+
+    assert service.app.jobs.cancel([job_id], **WHY).left == {job_id: "in_broker"}
+
+
+@on_postgresql
+def test_a_consumer_needs_no_grant_on_the_outbox_to_remove_a_subscriber(service, cli):
+    service.enqueue(Newsletter())
+    service.app.subscribers.named("mail").pause()
+    service.stop_serving()
+    tables = ", ".join(table.name for table in TABLES.of_subscribers)
+
+    with user_with(service.engine, f"ALL ON {tables}") as url:
+        result = cli("subscribers remove mail --yes --database", url)
+
+    assert result.code == 0, result.err
+
+
 def test_a_time_filter_applies_to_the_enqueuing_and_not_to_the_relaying(service):
     old = service.enqueue(Newsletter())
     change(service.engine, service.app.store.table, created_at=PAST)
@@ -427,6 +475,8 @@ def test_skip_counts_the_waiting_jobs_that_it_leaves(service, cli):
 
 
 def test_skip_says_that_a_running_function_continues(service, cli):
+    # The worker notices the skip when it renews its lease.
+    service.app = an_app(service.engine, {"durable.lease": "6s"}, routers=[service.router])
     with service.app:
         [slow] = service.enqueue(Newsletter(label="slow"))
         eventually(lambda: service.ran)
@@ -482,8 +532,10 @@ def test_only_cancel_needs_the_right_outbox_table(service, cli):
 @pytest.mark.parametrize(
     "count", [300, pytest.param(50_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
 )
-def test_no_job_runs_that_was_cancelled_while_a_worker_relayed_it(service, count):
+def test_no_job_runs_that_was_cancelled_while_a_worker_relayed_it(service, count, monkeypatch):
     """Every other job runs, in the order of its key. Some share a key with the cancelled ones."""
+    # The relay may keep a queue locked for several steps.
+    monkeypatch.setattr(cancel_module, "_QUIET_SECONDS", PATIENCE.total_seconds())
     app = service.app
     doomed = []
     kept = []

@@ -1,7 +1,7 @@
 """The outcome of a job or event at every stage."""
 
+import contextlib
 import datetime as dt
-import secrets
 
 import pytest
 import sqlalchemy as sa
@@ -20,6 +20,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SLOW_ORDER, SendReceipt
 from tests.adapters.sqlalchemy.operations.shop import RETRY
+from tests.databases import user_with
 from tests.waiting import eventually
 
 
@@ -144,20 +145,10 @@ def test_the_outcome_comes_from_the_tables_that_the_user_may_read(
 ):
     job_id = receipts.enqueue(SendReceipt(order_id=-1))
     receipts.work()
-    role = f"ops_{secrets.token_hex(4)}"
-    schema = sa.inspect(database).default_schema_name
-    with database.begin() as connection:
-        connection.exec_driver_sql(
-            f"CREATE USER {role} PASSWORD '{role}'; GRANT USAGE ON SCHEMA {schema} TO {role}; "
-            f"GRANT SELECT ON {granted} TO {role}"
-        )
-    store = SqlAlchemyOutboxStore(new_engine(database.url.set(username=role, password=role)))
-    try:
-        jobs = JobOperations(SubscriberOperations(store))
-        assert jobs.find(job_id).outcome == outcome
-        if "outbox_message" in granted:
-            assert jobs.search({"order_id": -1}).jobs == (jobs.find(job_id),)
-    finally:
-        store.close()
-        with database.begin() as connection:
-            connection.exec_driver_sql(f"DROP OWNED BY {role}; DROP USER {role}")
+    with user_with(database, f"SELECT ON {granted}") as url:
+        store = SqlAlchemyOutboxStore(new_engine(url))
+        with contextlib.closing(store):
+            jobs = JobOperations(SubscriberOperations(store))
+            assert jobs.find(job_id).outcome == outcome
+            if "outbox_message" in granted:
+                assert jobs.search({"order_id": -1}).jobs == (jobs.find(job_id),)
