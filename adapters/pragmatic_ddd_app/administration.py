@@ -87,6 +87,10 @@ class Administration:
             subscribers_of=lambda job: [
                 subscription.name for subscription in self.subscriptions.of_event(job)
             ],
+            is_latest_only=lambda job: any(
+                subscription.options.latest_only
+                for subscription in self.subscriptions.of_event(job)
+            ),
             has_broker=self.wiring.messaging.has_broker,
         )
 

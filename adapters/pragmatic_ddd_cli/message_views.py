@@ -1,5 +1,6 @@
 """Jobs and events as JSON values and as text. The outcome comes before the state of any row."""
 
+import json
 from collections.abc import Mapping, Sequence
 
 import attrs
@@ -114,6 +115,13 @@ def print_job(view: JobView) -> None:
             print_line(f"Errors of subscriber {state.subscriber}:")
             for line in state.traceback.rstrip().split("\n"):
                 print_line(f"  {line}")
+
+
+def print_all_fields(view: JobView) -> None:
+    """Print the fields in full, for a job or event whose row is not shown."""
+    if view.fields:
+        print_line()
+        print_fields({"all fields": json.dumps(view.fields, ensure_ascii=False)})
 
 
 def print_detail(detail: MessageDetail | DeliveryDetail, views: Mapping[str, JobView]) -> None:

@@ -1,5 +1,6 @@
 """The ``list`` and ``show`` commands."""
 
+import contextlib
 import enum
 from collections.abc import Iterable, Sequence
 from typing import Annotated
@@ -7,6 +8,7 @@ from typing import Annotated
 import attrs
 import typer
 
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_cli import known_names, message_views, options
@@ -20,9 +22,11 @@ from pragmatic_ddd_sqlalchemy.operations import (
     JobView,
     MessageDetail,
     MessagePage,
+    Outcome,
 )
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
 from pragmatic_ddd_sqlalchemy.operations.jobs.search import parse_cursor
+from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
 
 
 class Status(enum.StrEnum):
@@ -102,7 +106,7 @@ def list_messages(
             jobs = _of_subscriber(found.jobs, subscriber)
             _print_search(attrs.evolve(found, jobs=tuple(jobs.values())), as_json=as_json)
             return
-        source = target.messages(subscriber, group)
+        source = target.messages(subscriber, group, mentions_dead_letters=False)
         if isinstance(source, DeliveryOperations):
             group = source.group
             chosen = list(map(DeliveryStatus, statuses or ()))
@@ -117,6 +121,9 @@ def list_messages(
         if not page.entries:
             known_names.mention_for_messages(where, target, source)
         views = _views_of(page.entries, target, subscriber, group)
+        shows_failures = any(view.outcome is Outcome.FAILED for view in views.values())
+        if subscriber is None and (statuses or error or not shows_failures):
+            target.mention_durable_dead_letters()
     if as_json:
         messages = [message_views.entry_json(entry, views) for entry in page.entries]
         print_json({"messages": messages, "next_after_id": page.next_after_id})
@@ -153,13 +160,15 @@ def show(
         found = target.jobs(group).find(message_id)
         view = _of_subscriber([found] if found else [], subscriber).get(message_id)
         if view is None:
-            raise CommandError(_not_found(message_id, subscriber))
+            raise CommandError(_not_found(target, message_id, subscriber))
         views = _views_of(detail.timeline if detail else (), target, subscriber, group)
     if as_json:
         print_json(message_views.detail_json(view, detail, views))
         return
     message_views.print_job(view)
-    if detail is not None:
+    if detail is None:
+        message_views.print_all_fields(view)
+    else:
         message_views.print_detail(detail, views)
 
 
@@ -227,11 +236,14 @@ def _of_subscriber(views: Iterable[JobView], subscriber: str | None) -> dict[str
     return {view.message_id: view for view in narrowed if view is not None}
 
 
-def _not_found(message_id: str, subscriber: str | None) -> str:
+def _not_found(target: Target, message_id: str, subscriber: str | None) -> str:
+    with contextlib.suppress(OutboxStoreError):  # this user may not read the timers
+        if subscriber is None and target.timers.find(message_id) is not None:
+            return f"{message_id} is a schedule or a saga's timer: run `pragmatic-ddd timers show`"
     if subscriber is not None:
         return f"message {message_id} was not found for subscriber {subscriber}"
     return (
         f"message {message_id} was not found: it may have been purged, or cancelled or replaced "
-        "while it was scheduled; for a consumer's dead letter, run `pragmatic-ddd "
-        "dead-letters show`"
+        f"while it was scheduled; {SCHEDULED_ID_HINT}; for a consumer's dead letter, run "
+        "`pragmatic-ddd dead-letters show`"
     )

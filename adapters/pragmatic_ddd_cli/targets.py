@@ -115,17 +115,18 @@ class Target:
                 )
 
     def messages(
-        self, subscriber: str | None, group: str | None
+        self, subscriber: str | None, group: str | None, *, mentions_dead_letters: bool = True
     ) -> OutboxOperations | DeliveryOperations:
         """Return the operations on a durable subscriber if one is named, else on the outbox.
 
-        For the outbox, it also mentions the subscribers' dead letters.
+        For the outbox, it mentions the subscribers' dead letters by default.
         """
         if subscriber is not None:
             return self.subscribers(group).named(subscriber)
         if group is not None:
             raise CommandError("--group needs --subscriber NAME", USAGE_ERROR)
-        self.mention_durable_dead_letters()
+        if mentions_dead_letters:
+            self.mention_durable_dead_letters()
         return self.operations
 
     @property

@@ -23,6 +23,8 @@ from pragmatic_ddd_sqlalchemy.operations import (
 )
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import NotCancelled
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
+from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
+from pragmatic_ddd_sqlalchemy.tables import ERASED
 
 # A value may contain spaces, so a condition ends only where the next one begins.
 _BEFORE_CONDITION = re.compile(r"\s(?=[\w.-]+=)")
@@ -94,7 +96,8 @@ class JobPages:
                 where = attrs.evolve(where, aggregate_id=key)
         page = self.outbox.search(where, after_id=after_id, newest_first=True)
         failed = None
-        if status == OutboxStatus.FAILED and after_id is None:
+        looks_for_failures = status == OutboxStatus.FAILED or (where.error and not status)
+        if looks_for_failures and after_id is None:
             of_deliveries = attrs.evolve(where, statuses=())
             failed = if_permitted(lambda: self.subscribers.dead_letters(of_deliveries))
         return visit.render(
@@ -107,10 +110,11 @@ class JobPages:
         if job is None:
             problem = (
                 f"No job or event has the id {message_id!r}. It may have been purged, or cancelled "
-                "while it was scheduled."
+                f"while it was scheduled. Note that {SCHEDULED_ID_HINT}."
             )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         entry, timeline = self._outbox_rows(job)
+        has_payload = entry is not None and entry.message.payload != ERASED.encode()
         timer = None
         if entry is None and self.timers is not None:
             timer = self.timers.find(message_id)
@@ -122,7 +126,7 @@ class JobPages:
             timer=timer,
             message=self._delivered_message(job) if entry is None else entry.message,
             result=_RESULTS.get(visit.query("result")),
-            can_run_again=self.jobs.can_run_again,
+            can_run_again=self.jobs.can_run_again and has_payload,
             can_cancel=self.subscribers.operations is not None,
         )
 

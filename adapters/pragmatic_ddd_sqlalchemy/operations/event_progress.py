@@ -16,6 +16,7 @@ from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import successor_id
+from pragmatic_ddd_sqlalchemy.durable.claim_tokens import lease_extension
 from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
@@ -123,6 +124,7 @@ class EventProgress:
         deliveries = self._deliveries(connection, events)
         queue_keys = {delivery["queue_key"] for delivery in deliveries.values()}
         subscriptions = SubscriptionRows(self.tables.subscriptions, self.group, self.clock)
+        group = subscriptions.read(connection)
         diagnosis = _Diagnosis(
             progress=self,
             loads=loads,
@@ -131,8 +133,8 @@ class EventProgress:
             deliveries=deliveries,
             early=self._early_obstacles(connection, events),
             heads=self._heads(connection, queue_keys),
-            claimed=self._claimed(connection, queue_keys),
-            group=subscriptions.read(connection),
+            claimed=self._claimed(connection, queue_keys, group.now),
+            group=group,
         )
         # Last, because the head of a queue follows an event that has finished meanwhile.
         handled = self.handled(connection, events)
@@ -195,10 +197,17 @@ class EventProgress:
         )
         return {row["queue_key"]: row for row in _rows(connection, query, queue.queue_key, keys)}
 
-    def _claimed(self, connection: sa.Connection, keys: Collection[str]) -> set[str]:
+    def _claimed(
+        self, connection: sa.Connection, keys: Collection[str], now: dt.datetime
+    ) -> dict[str, bool]:
+        """Return whether the lease has expired, for each of the queues that is claimed."""
         queue = self.tables.queues.c
-        query = sa.select(queue.queue_key).where(queue.claim_token.is_not(None))
-        return {row["queue_key"] for row in _rows(connection, query, queue.queue_key, keys)}
+        query = sa.select(queue.queue_key, queue.claim_token, queue.due_at)
+        query = query.where(queue.claim_token.is_not(None))
+        return {
+            row["queue_key"]: utc(row["due_at"] or now) - lease_extension(row["claim_token"]) <= now
+            for row in _rows(connection, query, queue.queue_key, keys)
+        }
 
     def _outbox_rows(
         self, connection: sa.Connection, events: Collection[AwaitedEvent]
@@ -236,7 +245,7 @@ class _Diagnosis:
     deliveries: dict[AwaitedEvent, _Delivery]
     early: dict[AwaitedEvent, Obstacle]
     heads: dict[str, _Delivery]
-    claimed: set[str]
+    claimed: dict[str, bool]
     group: Group
 
     def obstacle(self, event: AwaitedEvent) -> Obstacle:
@@ -338,6 +347,8 @@ class _Diagnosis:
 
     def _delay(self, subject: str, head: _Delivery) -> str:
         due_in = max(utc(head["due_at"]) - self.group.now, dt.timedelta()).total_seconds()
+        if self.claimed.get(head["queue_key"]):
+            return f"{subject} was claimed by a worker whose lease has expired, and needs another"
         if head["queue_key"] in self.claimed:
             return f"{subject} is claimed by a worker that has not finished it"
         if head["status"] == DeliveryStatus.RETRYING:

@@ -283,7 +283,9 @@ class JobCancellation:
         if self._is_delivered(job):
             self._in_doubt.discard(message_id)
         has_run = any(row["id"] not in self._done_before for row in self._done(job))
-        return NotCancelled.FINISHED if has_run or not self._is_skipped(job) else None
+        if not self._is_skipped(job):
+            return NotCancelled.FINISHED
+        return NotCancelled.PARTLY_FINISHED if has_run else None
 
     def _is_for_relay(self, row: OutboxStage) -> bool:
         """Return whether a row is unsent. A connector sends every new row, whatever its status."""

@@ -5,6 +5,8 @@ from collections.abc import Mapping
 
 import attrs
 
+from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
+
 
 class NotCancelled(enum.StrEnum):
     """Why a job was not cancelled.
@@ -15,7 +17,9 @@ class NotCancelled(enum.StrEnum):
         IN_BROKER: It was sent to the broker, and no consumer has stored it yet.
         CONNECTOR: A change data capture connector sends it, and no consumer has stored it yet.
         SHARED: Another subscriber needs its timer or its outbox row.
-        FINISHED: A subscriber has finished it.
+        FINISHED: Its subscribers have finished it, or were removed.
+        PARTLY_FINISHED: A subscriber has finished it since it was selected, and it is cancelled
+            for the others.
         REPLACED: The application has replaced or cancelled it since it was selected.
         ALREADY_CANCELLED: It was cancelled or skipped before.
         NOT_FOUND: No job has this id, or the subscriber does not take it.
@@ -29,6 +33,7 @@ class NotCancelled(enum.StrEnum):
     CONNECTOR = "connector"
     SHARED = "shared"
     FINISHED = "finished"
+    PARTLY_FINISHED = "partly_finished"
     REPLACED = "replaced"
     ALREADY_CANCELLED = "already_cancelled"
     NOT_FOUND = "not_found"
@@ -47,10 +52,11 @@ _DESCRIPTIONS = {
     NotCancelled.IN_BROKER: "sent to the broker, and not yet stored by a consumer",
     NotCancelled.CONNECTOR: "sent by the CDC connector, and not yet stored by a consumer",
     NotCancelled.SHARED: "in a timer or an outbox row that another subscriber needs",
-    NotCancelled.FINISHED: "already finished",
+    NotCancelled.FINISHED: "already finished, or dropped with its subscriber",
+    NotCancelled.PARTLY_FINISHED: "just finished by one subscriber, but cancelled for the others",
     NotCancelled.REPLACED: "replaced or cancelled by the application in the meantime",
     NotCancelled.ALREADY_CANCELLED: "already cancelled or skipped",
-    NotCancelled.NOT_FOUND: "not found",
+    NotCancelled.NOT_FOUND: f"not found; {SCHEDULED_ID_HINT}",
     NotCancelled.DOMAIN_EVENT: "a domain event, not a job",
     NotCancelled.SCHEDULE: "a cron schedule, which stays in place",
 }

@@ -18,6 +18,7 @@ _MAX_SUMMARY_LENGTH = 80
 _MAX_VALUE_LENGTH = 40
 _MAX_CONDITIONS = 10
 _MAX_CONDITION_LENGTH = 1000
+_WITH_EXPONENT = re.compile(r"-?[\d.]+e[-+]\d+")
 _WHITESPACE = " \t\n\r"
 # No JSON encoder escapes these characters, so they appear in a payload as they were typed.
 _UNESCAPED = re.compile(r"[\w .:@-]+", re.ASCII)
@@ -120,6 +121,8 @@ def _searched_text(name: str, value: object) -> str:
 def _may_have(payload: sa.ColumnElement[str], name: str, value: str) -> sa.ColumnElement[bool]:
     """The value follows the name, which keeps the digits of ids and times from matching."""
     start = f"%{_longest_unescaped(name.rpartition('.')[2])}%"
+    if _WITH_EXPONENT.fullmatch(value):  # encoders spell it differently
+        return payload.like(start)
     contains = payload.like(f"{start}{_longest_unescaped(value)}%")
     if not (value.isascii() and value.isdigit()):
         return contains

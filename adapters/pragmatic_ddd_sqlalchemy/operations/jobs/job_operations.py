@@ -17,7 +17,7 @@ from pragmatic_ddd.application.arguments import (
 )
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
-from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports.outbox_message import OutboxEntry, OutboxMessage
 from pragmatic_ddd_sqlalchemy.errors import is_missing_table_error, is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import DEFAULT_TIMEOUT, JobCancellation
@@ -27,8 +27,12 @@ from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.operations.jobs.outcomes import OutcomeReader
 from pragmatic_ddd_sqlalchemy.operations.jobs.repetition import JobDeclarations, check_finished
 from pragmatic_ddd_sqlalchemy.operations.jobs.search import FieldSearch
-from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobPage, JobView
-from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
+from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobPage, JobView, Outcome
+from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
+    OutboxOperations,
+    Progress,
+    no_progress,
+)
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables, if_readable
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys
@@ -176,8 +180,8 @@ class JobOperations:
                 this id, ``OutboxStoreError`` is raised, so a repeated request adds no second copy.
 
         Raises:
-            SubscriptionError: It is not a finished job, its payload is no longer stored, or it has
-                no subscriber.
+            SubscriptionError: It is not a finished job, its payload is no longer stored, it has
+                no subscriber, or with ``latest_only`` the copy would replace a later job.
             EventDeserializationError: The payload no longer fits the job's class.
         """
         check_non_blank("by", by)
@@ -241,14 +245,31 @@ class JobOperations:
             raise SubscriptionError(f"job {message_id!r} was not found; it may have been purged")
         entry = self._subscribers.store.find(message_id)
         if entry is not None and entry.message.payload != ERASED.encode():
-            self._declarations.job_in(entry.message)  # first, since waiting would not help
+            job = self._declarations.job_in(entry.message)  # first, since waiting would not help
             check_finished(view)
+            if view.key is not None and self._declarations.is_latest_only(type(job)):
+                self._check_latest(entry)
             return self._declarations, entry.message
         check_finished(view)
         raise SubscriptionError(
             f"the outbox no longer has the payload of {message_id}: it was purged or erased, or it "
             "came from another service"
         )
+
+    def _check_latest(self, entry: OutboxEntry) -> None:
+        """The copy would supersede a later job that is waiting, or undo one that has run."""
+        message = entry.message
+        of_key = MessageFilter(
+            aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id
+        )
+        newest = OutboxOperations(self._subscribers.store).search(of_key, newest_first=True).entries
+        later_ids = [other.message.message_id for other in newest if other.id > entry.id]
+        for later in self.find_all(later_ids).values():
+            if later.outcome is not Outcome.CANCELLED:
+                raise SubscriptionError(
+                    f"job {message.message_id} has a subscriber with latest_only, so a copy would "
+                    f"replace the later job {later.message_id} with its key: run that one again"
+                )
 
     def _read(self, work: Callable[[OutcomeReader, sa.Connection], T]) -> T:
         tables = self._subscribers.tables

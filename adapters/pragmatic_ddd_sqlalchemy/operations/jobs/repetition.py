@@ -1,6 +1,7 @@
 """Copies a finished job under a new id."""
 
 import datetime as dt
+import shlex
 from collections.abc import Callable, Collection, Iterable
 
 import attrs
@@ -19,13 +20,6 @@ _OF_THE_FIRST_RUN = (
     message_headers.TRACESTATE,
     message_headers.OCCURRED_AT,
 )
-_ADVICE = {
-    Outcome.FAILED: "has failed: retry it with `pragmatic-ddd replay`, or cancel it first",
-    Outcome.PUBLISHED: (
-        "was published, but this database has no result for it, so it may still be in the broker: "
-        "enqueue a new job if you know that it has finished"
-    ),
-}
 
 
 @attrs.frozen(kw_only=True)
@@ -36,12 +30,14 @@ class JobDeclarations:
         encoding: Reads and writes payloads, which may be encrypted.
         event_classes: The classes of its jobs and of its domain events.
         subscribers_of: Returns the names of all declared subscribers of a class, durable or not.
+        is_latest_only: Returns whether any subscriber of a class has ``latest_only``.
         has_broker: Whether other consumer groups can receive the application's jobs.
     """
 
     encoding: EventEncoding
     event_classes: Iterable[type[DomainEvent]]
     subscribers_of: Callable[[type[DomainEvent]], Collection[str]]
+    is_latest_only: Callable[[type[DomainEvent]], bool]
     has_broker: bool
 
     def job_in(self, message: OutboxMessage) -> Job:
@@ -80,5 +76,20 @@ class JobDeclarations:
 def check_finished(view: JobView) -> None:
     """Raise ``SubscriptionError`` unless a job is done or cancelled for every subscriber."""
     if not view.is_finished:
-        advice = _ADVICE.get(view.outcome, f"is {view.outcome}: wait until it has finished")
-        raise SubscriptionError(f"job {view.message_id} {advice}")
+        raise SubscriptionError(f"job {view.message_id} {_why_unfinished(view)}")
+
+
+def _why_unfinished(view: JobView) -> str:
+    if view.outcome is Outcome.PUBLISHED:
+        return (
+            "was published, but this database has no result for it. It may still be in a broker, "
+            "or its result may have been purged: enqueue a new job if you know that it has finished"
+        )
+    if view.outcome is not Outcome.FAILED:
+        return f"is {view.outcome}: wait until it has finished"
+    words = ["pragmatic-ddd", "replay", view.message_id]
+    for state in view.subscribers:
+        if state.has_delivery and state.outcome is Outcome.FAILED:
+            words += ["--subscriber", state.subscriber]
+            break
+    return f"has failed: retry it with `{shlex.join(words)}`, or cancel it first"

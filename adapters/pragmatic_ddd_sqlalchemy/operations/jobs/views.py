@@ -9,6 +9,10 @@ import attrs
 from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import summary_of
 
+SCHEDULED_ID_HINT = (
+    "a job that was enqueued with after= or at= is stored under a new id, so search by a field"
+)
+
 
 class Outcome(enum.StrEnum):
     """The state of a job or event. If its subscribers differ, the first of these applies.

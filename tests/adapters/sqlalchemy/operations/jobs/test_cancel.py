@@ -253,7 +253,7 @@ def test_a_job_is_reported_if_one_subscriber_finishes_it_after_the_selection(ser
 
     report = cancellation.run(**WHY)
 
-    assert (report.cancelled, report.left) == ((earlier,), {later: "finished"})
+    assert (report.cancelled, report.left) == ((earlier,), {later: "partly_finished"})
 
 
 def test_a_batch_of_jobs_without_keys_takes_no_statement_for_each(service):

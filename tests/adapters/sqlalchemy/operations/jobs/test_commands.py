@@ -3,7 +3,7 @@
 import pytest
 
 from pragmatic_ddd_sqlalchemy.operations.jobs import search
-from tests.adapters.sqlalchemy.durable.service import HOUR, change
+from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, change
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
@@ -29,6 +29,8 @@ def test_a_failed_job_is_found_by_its_field_and_shown_as_failed(run, receipts):
     shown = run(f"show {job_id}").out
 
     assert found.count("\n") == 2
+    assert run("list").err == ""
+    assert "not included" in run("list --error mailbox").err
     for listing in (found, run("list").out):
         assert f"{job_id} failed (mail) shop.send-receipt - order_id=-4711" in words(listing)
         assert "no-key" not in listing
@@ -44,12 +46,16 @@ def test_a_failed_job_is_found_by_its_field_and_shown_as_failed(run, receipts):
 
 def test_show_finds_a_job_before_it_has_reached_its_subscriber(run, receipts):
     waiting = receipts.enqueue(SendReceipt(order_id=1))
-    receipts.enqueue(SendReceipt(order_id=2), after=HOUR)
+    scheduled = SendReceipt(order_id=2, details={"to": ["long address " * 10]})
+    receipts.enqueue(scheduled, after=HOUR)
     (timer,) = receipts.app.timers.search().entries
 
     assert "no relay has published it yet" in run(f"show {waiting} --subscriber mail").out
     assert run(f"show {timer.id} --json").json["outcome"] == "scheduled"
-    run("show unknown").assert_error(1, "was not found")
+    assert "long address " * 10 in run(f"show {timer.id}").out
+    run(f"show {scheduled.event_id}").assert_error(1, "is stored under a new id")
+    change(receipts.app.engine, TABLES.timers, kind="TIMEOUT")
+    run(f"show {timer.id}").assert_error(1, "timers show")
 
 
 def test_a_search_says_what_it_has_not_read(run, receipts, database, monkeypatch):

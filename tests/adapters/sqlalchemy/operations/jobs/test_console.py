@@ -69,6 +69,18 @@ def test_every_list_shows_the_fields_as_text_instead_of_a_generated_key(receipts
         assert "no-key" not in text_of(page).partition("Payload")[0], path
         assert not re.search("<i>|[\x1b\u202e]|>Sent</span>", page.text), path
     assert JOB not in visitor.get("/messages?status=FAILED&error=other").text
+    assert job_id in visitor.get("/messages?error=mailbox").text
+
+
+def test_an_erased_job_cannot_run_again(receipts):
+    job_id = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=1))
+    receipts.work()
+    visitor = visitor_of(receipts.app)
+    assert "Run again" in visitor.get(f"/message?id={job_id}").text
+
+    receipts.app.history.erase(JOB, "ann", by="ann", reason="request")
+
+    assert "Run again" not in visitor.get(f"/message?id={job_id}").text
 
 
 def test_a_job_has_a_page_without_an_outbox_row(receipts, shop):

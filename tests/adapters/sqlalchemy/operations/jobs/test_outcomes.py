@@ -108,6 +108,7 @@ def test_events_of_another_service_have_outcomes_without_an_outbox_row(shop):
     assert outcomes() == ["retrying", "waiting", "running", "waiting"]
     pass_time(shop.engine)  # the lease has expired, so nobody runs it
     assert outcomes() == ["retrying", "waiting", "waiting", "waiting"]
+    assert "lease has expired" in shop.app.jobs.find("b1").subscribers[0].reason
 
 
 def test_only_the_own_group_counts_unless_none_is_given(shop):

@@ -52,6 +52,21 @@ def test_the_copy_of_a_renamed_job_is_a_job_with_the_new_name(receipts, database
     assert receipts.jobs.cancel([new_id], by="ann", reason="mistake").cancelled == (new_id,)
 
 
+def test_with_latest_only_a_copy_cannot_replace_a_later_job(receipts):
+    @receipts.app.subscriber("index", latest_only=True)
+    def index(job: SendReceipt):
+        pass
+
+    first_id = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=1))
+    receipts.work()
+    later_id = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=2))
+
+    with pytest.raises(SubscriptionError, match=f"replace the later job {later_id}"):
+        receipts.jobs.run_again(first_id, by="ann")
+    receipts.jobs.cancel([later_id], by="ann", reason="wrong")
+    assert receipts.jobs.review_run_again(first_id) == ["audit", "index", "mail"]
+
+
 def test_what_is_not_a_finished_job_is_refused(receipts, database):
     outbox = receipts.app.store.table
     done = receipts.enqueue(SendReceipt(order_id=1))
@@ -68,7 +83,7 @@ def test_what_is_not_a_finished_job_is_refused(receipts, database):
             jobs.run_again(message_id, by="ann")
         return str(raised.value)
 
-    assert "replay" in refusal(failed)
+    assert f"replay {failed} --subscriber mail" in refusal(failed)
     assert "is waiting" in refusal(waiting)
     assert "only jobs" in refusal(event.message_id)
     assert "erased" in refusal(erased)
@@ -80,4 +95,4 @@ def test_what_is_not_a_finished_job_is_refused(receipts, database):
     with database.begin() as connection:
         connection.execute(TABLES.deliveries.delete())
         assert len(connection.execute(outbox.select()).all()) == 5
-    assert "may still be in the broker" in refusal(done)
+    assert "may still be in a broker" in refusal(done)

@@ -102,6 +102,14 @@ def test_a_number_is_found_however_the_json_is_laid_out(receipts, database, valu
     assert found_ids(receipts.jobs, {"order_id": 7}) == [job_id]
 
 
+def test_a_number_with_an_exponent_is_found_as_lists_show_it(receipts, database):
+    job_id = receipts.enqueue(SendReceipt(order_id=1))
+    change(database, receipts.app.store.table, payload='{"event_id":"x","rate":1e-7}')
+
+    assert receipts.jobs.find(job_id).summary == "rate=1e-07"
+    assert found_ids(receipts.jobs, {"rate": "1e-07"}) == [job_id]
+
+
 def test_longer_numbers_do_not_use_up_the_limit(receipts, monkeypatch):
     monkeypatch.setattr(search, "MAX_CANDIDATES", 2)
     monkeypatch.setattr(search, "_CANDIDATES_PER_FETCH", 2)
