@@ -20,6 +20,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.deferral import is_deferrable
 from pragmatic_ddd.ports.outbox_message import (
     Backlog,
     ClaimedMessage,
@@ -91,7 +92,6 @@ class WatchedStore(SqlAlchemyOutboxStore):
 
         dialect.do_commit = watched_commit  # type: ignore[method-assign,assignment]
         sa.event.listen(self.engine, "commit", self._before_commit)
-        sa.event.listen(self.engine, "after_cursor_execute", self._after_statement)
         claimer = self._claimer
         self._claimer = _WatchedClaimer(
             claimer.dialect, claimer.transactions, claimer.outages, failpoints=self.failpoints
@@ -154,6 +154,7 @@ class WatchedStore(SqlAlchemyOutboxStore):
             return super().mark_failed(failed)
 
     def tidy(self) -> int:
+        self._now.is_lookup = True
         with self._doing("tidy"):
             return super().tidy()
 
@@ -193,11 +194,10 @@ class WatchedStore(SqlAlchemyOutboxStore):
             self.diary.claimed(ids, min(one.deadline for one in claimed))
         return claimed
 
-    def _after_statement(self, _: sa.Connection, __: object, statement: str, *___: object) -> None:
-        if statement.lstrip().startswith(("INSERT", "UPDATE", "DELETE")):
-            self._now.has_written = True
-
     def _before_commit(self, connection: sa.Connection) -> None:
-        # On SQLite, maintenance begins as a reader, and takes the write lock only if it is free.
-        has_written = vars(self._now).pop("has_written", False)
-        self._now.is_read_only = reads_only(connection) and not has_written
+        # On SQLite, the transactions of maintenance are marked read-only even if they write. Of
+        # those, only the first one of tidy is a mere query.
+        verb = getattr(self._now, "verb", None)
+        is_lookup = vars(self._now).pop("is_lookup", False)
+        is_maintenance = verb in ("purge", "tidy") and is_deferrable() and not is_lookup
+        self._now.is_read_only = reads_only(connection) and not is_maintenance
