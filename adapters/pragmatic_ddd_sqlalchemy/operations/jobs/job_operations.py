@@ -189,8 +189,9 @@ class JobOperations:
             check_non_blank("new_id", new_id)
         self.review_run_again(message_id)
         declarations, message = self._finished_job(message_id)
-        copy = declarations.copy_of(message, new_id or uuid7_text())
         store = self._subscribers.store
+        now = OutboxOperations(store).database_time()
+        copy = declarations.copy_of(message, new_id or uuid7_text(), now)
         self._transactions.write(lambda connection: store.store_in(connection, [copy]))
         _logger.info("%r enqueued job %r again as %s", by, message_id, copy.message_id)
         return copy.message_id

@@ -50,7 +50,7 @@ class JobDeclarations:
             )
         return event
 
-    def copy_of(self, message: OutboxMessage, new_id: str) -> OutboxMessage:
+    def copy_of(self, message: OutboxMessage, new_id: str, now: dt.datetime) -> OutboxMessage:
         """Return a job under a new id. It keeps its key and its headers, such as the tenant."""
         key = message.aggregate_id
         if is_default_job_key(key):
@@ -62,9 +62,7 @@ class JobDeclarations:
         # A renamed job is recognized, and ordered by its key, only under its current name.
         is_tick = message.aggregate_type == TICK_AGGREGATE_TYPE
         aggregate_type = TICK_AGGREGATE_TYPE if is_tick else job.event_type
-        copy = encoding.encode_occurrence(
-            job, dt.datetime.now(dt.UTC), aggregate_type=aggregate_type, event_id=new_id
-        )
+        copy = encoding.encode_occurrence(job, now, aggregate_type=aggregate_type, event_id=new_id)
         headers = {
             name: value for name, value in message.headers.items() if name not in _OF_THE_FIRST_RUN
         }
