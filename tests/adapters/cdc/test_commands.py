@@ -61,7 +61,8 @@ def test_unconfirmed_events_are_shown_and_released_without_connect(cli, deploy, 
         assert cli("cdc config").json["config"]["database.password"] == "********"
         assert cli("status --json").json["unconfirmed"] == 1
         assert "oldest unconfirmed" in cli("status").out
-        assert cli("list --unconfirmed").out.splitlines()[1].split()[:2] == ["m1", "UNCONFIRMED"]
+        cells = cli("list --unconfirmed").out.splitlines()[1].split()
+        assert (cells[0], cells[1], cells[-2]) == ("m1", "waiting", "UNCONFIRMED")
         assert len(cli("list --unconfirmed --json").json["messages"]) == 1
         cli("cdc status").assert_error(2, "cdc.connect-url is not set")
         cli("cdc status --wait soon").assert_error(2, "--wait")
