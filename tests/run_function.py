@@ -20,6 +20,9 @@ def _keep_first_frame(frame, _event, _argument) -> None:
 
 
 if __name__ == "__main__":
+    # Unbuffered, print() writes a line in pieces, and a line of the log could come in between.
+    if sys.stdout.write_through:
+        sys.stdout.reconfigure(write_through=False, line_buffering=True)
     function = pkgutil.resolve_name(sys.argv[1])
     arguments = pickle.loads(bytes.fromhex(sys.argv[2]))
     sys.setprofile(_keep_first_frame)
