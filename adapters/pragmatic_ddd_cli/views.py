@@ -286,7 +286,10 @@ def print_instance(detail: SagaDetail) -> None:
         print_timers(detail.timers)
     if detail.failures:
         print_line()
-        rows = [[*attrs.astuple(one)[:-1], shortened(one.last_error)] for one in detail.failures]
+        rows = [
+            [*attrs.astuple(failure)[:-1], shortened(failure.last_error)]
+            for failure in detail.failures
+        ]
         print_table(["GROUP", "MESSAGE", "TYPE", "STATUS", "ATTEMPTS", "ERROR"], rows)
 
 
