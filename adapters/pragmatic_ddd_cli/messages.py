@@ -232,7 +232,7 @@ def _views_of(
 
 def _of_subscriber(views: Iterable[JobView], subscriber: str | None) -> dict[str, JobView]:
     """Return the views by id. With a subscriber, each has only that subscriber's outcome."""
-    narrowed = (view if subscriber is None else view.of_subscriber(subscriber) for view in views)
+    narrowed = (view if subscriber is None else view._of_subscriber(subscriber) for view in views)  # noqa: SLF001
     return {view.message_id: view for view in narrowed if view is not None}
 
 

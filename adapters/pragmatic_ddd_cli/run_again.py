@@ -22,7 +22,7 @@ def run_again(
     new_id = None
     with opened(app, database, None) as target:
         jobs = target.jobs()
-        subscribers = jobs.review_run_again(message_id)
+        subscribers = jobs._review_run_again(message_id)  # noqa: SLF001
         names = ", ".join(subscribers)
         if not dry_run:
             if not yes:

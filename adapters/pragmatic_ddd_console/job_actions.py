@@ -47,7 +47,7 @@ class JobActions:
         visit.check_writable()
         message_id = visit.query("id")
         try:
-            subscribers = self.jobs.review_run_again(message_id)
+            subscribers = self.jobs._review_run_again(message_id)  # noqa: SLF001
         except (SubscriptionError, EventDeserializationError) as error:
             raise _cannot_run_again(error) from None
         # The form has the copy's id, so that submitting it twice enqueues one job.

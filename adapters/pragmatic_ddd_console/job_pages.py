@@ -126,7 +126,7 @@ class JobPages:
             timer=timer,
             message=self._delivered_message(job) if entry is None else entry.message,
             result=_RESULTS.get(visit.query("result")),
-            can_run_again=self.jobs.can_run_again and has_payload,
+            can_run_again=self.jobs._can_run_again and has_payload,  # noqa: SLF001
             can_cancel=self.subscribers.operations is not None,
         )
 

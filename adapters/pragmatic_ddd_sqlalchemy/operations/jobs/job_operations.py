@@ -77,7 +77,7 @@ class JobOperations:
         self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
 
     @property
-    def can_run_again(self) -> bool:
+    def _can_run_again(self) -> bool:
         """Whether it belongs to an application, which ``run_again`` needs."""
         return self._declarations is not None
 
@@ -142,7 +142,7 @@ class JobOperations:
             unreadable=search.unreadable,
         )
 
-    def review_run_again(self, message_id: str) -> list[str]:
+    def _review_run_again(self, message_id: str) -> list[str]:
         """Return the subscribers that ``run_again`` would run, or raise as it does.
 
         Those of other groups in this database are included, as ``NAME in group GROUP``.
@@ -187,7 +187,7 @@ class JobOperations:
         check_non_blank("by", by)
         if new_id is not None:
             check_non_blank("new_id", new_id)
-        self.review_run_again(message_id)
+        self._review_run_again(message_id)
         declarations, message = self._finished_job(message_id)
         store = self._subscribers.store
         now = OutboxOperations(store).database_time()

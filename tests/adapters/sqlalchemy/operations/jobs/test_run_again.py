@@ -17,7 +17,7 @@ def test_the_copy_has_a_new_id_and_the_same_fields_and_headers(new_engine, reque
     receipts.work()
     current.clear()
 
-    assert receipts.jobs.review_run_again(first_id) == ["audit", "mail"]
+    assert receipts.jobs._review_run_again(first_id) == ["audit", "mail"]
     new_id = receipts.jobs.run_again(first_id, by="ann")
     receipts.work()
 
@@ -64,7 +64,7 @@ def test_with_latest_only_a_copy_cannot_replace_a_later_job(receipts):
     with pytest.raises(SubscriptionError, match=f"replace the later job {later_id}"):
         receipts.jobs.run_again(first_id, by="ann")
     receipts.jobs.cancel([later_id], by="ann", reason="wrong")
-    assert receipts.jobs.review_run_again(first_id) == ["audit", "index", "mail"]
+    assert receipts.jobs._review_run_again(first_id) == ["audit", "index", "mail"]
 
 
 def test_what_is_not_a_finished_job_is_refused(receipts, database):
