@@ -106,6 +106,12 @@ def headers_inherited_by(event: DomainEvent) -> dict[str, str]:
     return event.__dict__.get(_INHERITED_KEY) or inherited_headers()
 
 
+def handled_correlation_id() -> str | None:
+    """Return the correlation header of the message that is being handled, if there is one."""
+    cause = current_cause.get()
+    return None if cause is None else _headers_of(cause[0]).get(CORRELATION_ID)
+
+
 def with_headers(event: EventT, headers: Mapping[str, str]) -> EventT:
     """Return an event that is stored with these headers. The given one is not changed."""
     if not headers:

@@ -4,6 +4,7 @@ An event is encoded once, when it is stored, and the stored bytes are sent uncha
 """
 
 import datetime as dt
+import logging
 from collections.abc import Callable, Iterable, Mapping
 
 import attrs
@@ -11,7 +12,11 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.event_origin import with_origin
-from pragmatic_ddd.application.message_context import headers_given_to, headers_inherited_by
+from pragmatic_ddd.application.message_context import (
+    handled_correlation_id,
+    headers_given_to,
+    headers_inherited_by,
+)
 from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.entity import message_key
@@ -21,6 +26,7 @@ from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.domain.scheduling import ScheduledEvent
 from pragmatic_ddd.errors import EventSerializationError
 from pragmatic_ddd.ports.message_headers import (
+    CORRELATION_ID,
     MAX_HEADER_LENGTH,
     OCCURRED_AT,
     OPERATION_CODE,
@@ -29,6 +35,8 @@ from pragmatic_ddd.ports.message_headers import (
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.timers import TimerChange
+
+_logger = logging.getLogger(__name__)
 
 LARGEST_PAYLOAD_BYTES = 4 * 1024 * 1024 - 64 * 1024
 
@@ -77,6 +85,7 @@ class EventEncoding:
     largest_payload_bytes: int = attrs.field(
         default=LARGEST_PAYLOAD_BYTES, validator=[of_type(int), validators.ge(1)]
     )
+    _reported_headers: set[str] = attrs.field(factory=set, init=False, eq=False, repr=False)
 
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
         """Encode an event, keeping its sequence position (aggregate version and event index).
@@ -173,7 +182,11 @@ class EventEncoding:
         return "make the event smaller or increase largest_payload_bytes"
 
     def _headers_of(self, event: DomainEvent) -> dict[str, str]:
-        headers = headers_inherited_by(event) | headers_from(self.headers) | headers_given_to(event)
+        inherited = headers_inherited_by(event)
+        given = headers_given_to(event)
+        headers = inherited | headers_from(self.headers) | given
+        if CORRELATION_ID not in given and _breaks_chain(headers, inherited):
+            self._warn_of_broken_chain(event)
         if event.operation_code is not None:
             headers[OPERATION_CODE] = event.operation_code
         for name, value in headers.items():
@@ -188,6 +201,28 @@ class EventEncoding:
         if OCCURRED_AT in headers:
             _check_occurred_at(event, headers[OCCURRED_AT])
         return headers
+
+    def _warn_of_broken_chain(self, event: DomainEvent) -> None:
+        if CORRELATION_ID in self._reported_headers:
+            return
+        self._reported_headers.add(CORRELATION_ID)
+        _logger.warning(
+            "event %s (%s): the headers function replaced the correlation id of the handled "
+            "message, which breaks the chain of events. Return %r only during a request. To start "
+            "a new chain on purpose, pass headers= to enqueue or record_event",
+            event.event_id,
+            event.event_type,
+            CORRELATION_ID,
+        )
+
+
+def _breaks_chain(headers: Mapping[str, str], inherited: Mapping[str, str]) -> bool:
+    correlation_id = headers.get(CORRELATION_ID)
+    if correlation_id == inherited.get(CORRELATION_ID):
+        return False
+    # A message without the header, such as a cron tick, has no chain to break.
+    handled_id = handled_correlation_id()
+    return bool(handled_id) and correlation_id != handled_id
 
 
 def _with_full_key(message: OutboxMessage, aggregate: AggregateRoot) -> OutboxMessage:

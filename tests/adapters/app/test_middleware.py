@@ -14,7 +14,7 @@ from pragmatic_ddd.application.event_origin import origin_of, with_origin
 from pragmatic_ddd.application.message_context import current_cause, inherited_headers
 from pragmatic_ddd.errors import ConfigurationError, InboxUnavailableError
 from pragmatic_ddd.ports import OutboxMessage
-from pragmatic_ddd_app import MessageContext, Router
+from pragmatic_ddd_app import MessageContext, Router, record_event
 from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, database
 from tests.adapters.app.test_injection import pay_and_deliver, pay_and_deliver_async
 
@@ -180,6 +180,39 @@ def test_a_follow_up_event_inherits_the_ids_and_only_the_listed_headers(
         {"tenant": "acme", "correlation-id": correlation_id, "causation-id": PAID.event_id},
         {},
     ]
+
+
+@pytest.mark.parametrize(
+    ("handled", "returned", "given", "stored", "warning_count"),
+    [
+        pytest.param("r-1", "new", None, "new", 1, id="replaced"),
+        pytest.param("r-1", "r-1", None, "r-1", 0, id="repeated"),
+        pytest.param("r-1", None, None, "r-1", 0, id="inherited"),
+        pytest.param("r-1", "new", "own", "own", 0, id="given to one event"),
+        pytest.param(None, "new", None, "new", 0, id="first of its chain"),
+    ],
+)
+def test_a_headers_function_that_replaces_the_correlation_id_gets_one_warning(
+    engine, outbox_tester, caplog, *, handled, returned, given, stored, warning_count
+):
+    def headers_with(correlation_id):
+        return {"correlation-id": correlation_id} if correlation_id else {}
+
+    app = an_app(engine, headers=lambda: headers_with(returned))
+
+    @app.subscriber("ship", inbox=True)
+    def ship(event: Paid, session: orm.Session):
+        for order in Order(id=1), Order(id=2):
+            session.add(order)
+            shipped = Shipped(aggregate_id=order.id)
+            record_event(session, order, shipped, headers=headers_with(given))
+
+    outbox = outbox_tester(app)
+    outbox.deliver(PAID, headers=headers_with(handled))
+
+    stored_ids = [origin_of(event).headers["correlation-id"] for event in outbox.committed()]
+    assert stored_ids == [stored, stored]
+    assert caplog.text.count("headers function replaced the correlation id") == warning_count
 
 
 def test_an_async_chain_keeps_its_correlation_id_and_counts_dependent_attempts(async_engine):
