@@ -11,7 +11,11 @@ import typing
 from pragmatic_ddd_pytest import lazy_imports
 
 if importlib.util.find_spec("pytest") is not None:
-    from pragmatic_ddd_pytest.plugin import outbox_tester, pytest_runtest_teardown
+    from pragmatic_ddd_pytest.plugin import (
+        outbox_tester,
+        pytest_fixture_setup,
+        pytest_runtest_teardown,
+    )
 
 if typing.TYPE_CHECKING:
     from pragmatic_ddd_pytest.assertions import assert_events as assert_events
@@ -20,4 +24,4 @@ if typing.TYPE_CHECKING:
 else:
     __getattr__ = lazy_imports.load
 
-__all__ = ["outbox_tester", "pytest_runtest_teardown"]
+__all__ = ["outbox_tester", "pytest_fixture_setup", "pytest_runtest_teardown"]

@@ -1,12 +1,15 @@
 """The ``outbox_tester`` fixture. This module imports only pytest."""
 
 import contextlib
+import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 import pytest
 
 from pragmatic_ddd_pytest.lazy_imports import load
+
+_STARTED_AT = "_pragmatic_ddd_started_at"  # an attribute of the item: pytest 6 has no stash
 
 
 class _Testers:
@@ -17,7 +20,8 @@ class _Testers:
         restarts: Restarts them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, test_started_at: float) -> None:
+        self._test_started_at = test_started_at
         self.cleanups = contextlib.ExitStack()
         self.restarts = contextlib.ExitStack()
         self._by_app: dict[int, Any] = {}
@@ -30,23 +34,32 @@ class _Testers:
         self._by_app[id(app)] = tester
         self.cleanups.callback(tester._cleanup.close)  # noqa: SLF001
         self.restarts.callback(tester.close)
+        tester._early_rows.note_since(self._test_started_at)  # noqa: SLF001
         return tester
 
 
 @pytest.fixture
-def outbox_tester() -> Iterator[Callable[..., Any]]:
+def outbox_tester(request: "pytest.FixtureRequest") -> Iterator[Callable[..., Any]]:
     """Provide a function with the arguments of ``OutboxTester``, which returns one.
 
     Until the test ends, the application runs no thread and contacts no broker.
     """
-    testers = _Testers()
+    testers = _Testers(getattr(request.node, _STARTED_AT, time.perf_counter()))
     with testers.restarts, testers.cleanups:
         yield testers
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_fixture_setup(request: "pytest.FixtureRequest") -> None:
+    """Note when a test's own fixtures begin. Shared fixtures cannot depend on its tester."""
+    if request.scope == "function":
+        vars(request.node).setdefault(_STARTED_AT, time.perf_counter())
 
 
 @pytest.hookimpl(hookwrapper=True)  # not wrapper=, because every version of pytest loads the plugin
 def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, Any, None]:
     """Restart paused applications after all fixtures, because one may hold a database lock."""
+    vars(item).pop(_STARTED_AT, None)  # a plugin may run the test again
     testers = (getattr(item, "funcargs", None) or {}).get("outbox_tester")
     restarts = testers.restarts.pop_all() if isinstance(testers, _Testers) else None
     outcome = yield

@@ -38,6 +38,7 @@ from pragmatic_ddd_app.handlers.context import HandlerContext
 from pragmatic_ddd_app.runtime.waiting import progress_of
 from pragmatic_ddd_local import InMemoryBroadcastMessenger
 from pragmatic_ddd_pytest.durable import DurableDeliveries, FailedAttempt
+from pragmatic_ddd_pytest.early_rows import EarlyRows
 from pragmatic_ddd_pytest.engines import lost_events_reported, using_engine
 from pragmatic_ddd_pytest.joining import sessions_joined_to
 from pragmatic_ddd_pytest.lifecycle import (
@@ -112,6 +113,7 @@ class OutboxTester:
             own.subscriptions,
         )
         self._rows = RecordedRows(app.store)
+        self._early_rows = EarlyRows(own.wiring, self._rows)
         self._lifecycle = ManualLifecycle(
             app, own.wiring, own.subscriptions, self._rows, self._dispatcher, self._deliver_all
         )
@@ -529,6 +531,7 @@ class OutboxTester:
         self._rows.check_unlocked()
         dispatcher, start = self._dispatcher(), len(self._delivered)
         self._warn_of_unused_overrides()
+        self._early_rows.report()
         if self._durable is not None:
             self._durable.run()  # replayed deliveries
         self._drain(dispatcher)

@@ -58,6 +58,7 @@ from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, Cdc
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer
 from pragmatic_ddd_sqlalchemy.store.head_start import HEAD_START_SECONDS, RetryHeadStart
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
+from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
 from pragmatic_ddd_sqlalchemy.store.listener import Listener
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
 from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
@@ -139,6 +140,7 @@ class SqlAlchemyOutboxStore:
     _notifier: Notifier | None = attrs.field(default=None, init=False, repr=False)
     _dialect: IOutboxDialect = attrs.field(init=False, repr=False)
     _inserter: Inserter = attrs.field(init=False, repr=False)
+    _latest_insert: LatestInsert | None = attrs.field(default=None, init=False, repr=False)
     _store_transactions: StoreTransactions = attrs.field(init=False, repr=False)
     _claimer: Claimer = attrs.field(init=False, repr=False)
     _maintenance: Maintenance = attrs.field(init=False, repr=False)
@@ -206,6 +208,7 @@ class SqlAlchemyOutboxStore:
         if not messages:
             return []
         stored = self._inserter.store(connection, messages, reservation, self.mode)
+        self._latest_insert = LatestInsert(messages[-1].message_id)
         # Otherwise an eager publisher or a connector sends them.
         if self._notifier is not None and reservation is None and self.mode is not OutboxMode.CDC:
             self._notifier.request_at_checkin(connection)

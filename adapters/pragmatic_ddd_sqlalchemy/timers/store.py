@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
 from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
+from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.timers.saga_instances import SagaRows
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import (
@@ -53,6 +54,7 @@ class TimerRows:
         subscribed: A subscriber for each event name, to warn once if that is used as a timeout.
         clock: Maps the database time to the time in use.
         wake: Called after a commit with the time until its first timer is due.
+        latest_insert: The last timer that ``apply`` has set.
     """
 
     def __init__(self, tables: DurableTables, store: SqlAlchemyOutboxStore) -> None:
@@ -66,6 +68,7 @@ class TimerRows:
         self.clock: Clock = database_clock
         self._on_applied: OnApplied = lambda *_: None
         self.wake: Callable[[dt.timedelta], None] = lambda _: None
+        self.latest_insert: LatestInsert | None = None
         table = tables.timers
         sql = BatchSql(tables.timers)
         self._location = TableLocation(store.engine, table)
@@ -197,6 +200,7 @@ class TimerRows:
                 # A time in the past would be reported as overdue.
                 due = max(now, due_time(change.due, now))
                 due_times.append(due)
+                self.latest_insert = LatestInsert(change.message.message_id)
                 target = keyless_rows if change.owner in keep else rows
                 target.append(
                     {
