@@ -172,11 +172,11 @@ def test_a_damaged_payload_raises_the_error_of_the_port(service, payload):
 
 def test_a_failed_statement_of_a_handler_stores_no_clear_text(import_guide):
     shop = import_guide("encrypt-payloads")
-    app = Application(
+    app = Application.service(
+        "shop",
         shop.engine,
         metadata=shop.metadata,
         events=[shop.SendWelcome],
-        durable=True,
         serializer=shop.serializer,
     )
 
