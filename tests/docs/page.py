@@ -3,10 +3,14 @@
 The Python blocks of a page form one program. A `text` block directly after a Python block is its
 expected output, in which `...` matches anything. A block after `<!-- needs: rocketmq -->` runs only
 with that service, and a block after `<!-- not run -->` never runs.
+
+A page fails if its code logs a warning or an error. A page that shows a failure on purpose declares
+each message with a comment such as `<!-- logs: subscriber packing ... will retry -->`.
 """
 
 import contextlib
 import io
+import logging
 import re
 import sys
 from collections.abc import Iterator
@@ -18,6 +22,9 @@ import attrs
 
 _FENCE = re.compile(r"^```(?P<kind>\S*)[^\n]*\n(?P<body>.*?)^```$", re.MULTILINE | re.DOTALL)
 _COMMENT = re.compile(r"<!-- (needs: (?P<service>[\w-]+)|not run) -->\s*$")
+_DECLARED_LOG = re.compile(r"<!-- logs: (.+?) -->")
+
+UNEXPECTED_WARNING = "unexpected warning"
 
 
 @attrs.frozen
@@ -79,12 +86,37 @@ def run(page: Path, services: frozenset[str]) -> None:
     """Run a page.
 
     Raises:
-        AssertionError: A block printed something other than the documented output.
+        AssertionError: A block printed something other than the documented output, or the page
+            logged a warning that it does not declare.
     """
+    unexpected = _watch_warnings(_DECLARED_LOG.findall(page.read_text(encoding="utf-8")))
     module = sys.modules["page"] = ModuleType("page")  # type hints are looked up in it
     for block in python_blocks(page):
         if block.is_run and (block.service is None or block.service in services):
             _run(block, page, module.__dict__)
+    if unexpected:
+        raise AssertionError(f"{page} logged warnings that it does not declare: {unexpected}")
+
+
+def _watch_warnings(declared: list[str]) -> list[str]:
+    """Return a list that receives each undeclared warning that is logged from now on."""
+    unexpected = []
+    create_record = logging.getLogRecordFactory()
+
+    def create_and_check(*args: object, **kwargs: object) -> logging.LogRecord:
+        record = create_record(*args, **kwargs)
+        # `logging.makeLogRecord` creates a record without a level.
+        if (record.levelno or logging.NOTSET) >= logging.WARNING:
+            message = record.getMessage()
+            if not any(_fits(message, f"...{part}...") for part in declared):
+                unexpected.append(message)
+                # Only the output can report a warning in a forked child, or at exit.
+                print(f"{UNEXPECTED_WARNING} of {record.name}: {message}", file=sys.__stderr__)
+        return record
+
+    # A handler would make `logging.basicConfig` in a page do nothing.
+    logging.setLogRecordFactory(create_and_check)
+    return unexpected
 
 
 def _run(block: Block, page: Path, names: dict[str, object]) -> None:
