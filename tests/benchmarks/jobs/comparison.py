@@ -65,7 +65,7 @@ WORKLOADS = {
         peers=("oban", "pgqueuer"),
     ),
     "pause": _Workload(measure=after_pause, peers=tuple(_PEERS)),
-    "bulk": _Workload(measure=behind_bulk, peers=("oban", "pgqueuer")),
+    "bulk": _Workload(measure=behind_bulk, peers=("oban", "pgqueuer", "procrastinate")),
     # Only its memory has a target, which hardly varies between rounds.
     "large": _Workload(measure=functools.partial(backlog, handlers=_TASKS, jobs=40_000), rounds=1),
 }

@@ -9,7 +9,13 @@ import attrs
 
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Measured, rotating_rounds
-from tests.benchmarks.whole_path.job_queues import PgQueuer, Procrastinate, UnorderedProcrastinate
+from tests.benchmarks.whole_path.job_queues import (
+    HAS_OBAN,
+    Oban,
+    PgQueuer,
+    Procrastinate,
+    UnorderedProcrastinate,
+)
 from tests.benchmarks.whole_path.passes import Variant, run_pass
 from tests.benchmarks.whole_path.phases import Load, Readings
 from tests.benchmarks.whole_path.server import database_server
@@ -19,6 +25,8 @@ _OURS = "pragmatic_ddd"
 _MAIN = "postgresql"
 _JOBS = "jobs"
 _PEERS = {"procrastinate": Procrastinate, "pgqueuer": PgQueuer}
+if HAS_OBAN:
+    _PEERS["oban"] = Oban
 VARIANTS = {
     _MAIN: Variant(contenders={_OURS: Durable, **_PEERS, "floor": Floor}),
     _JOBS: Variant(contenders={_OURS: DurableJobs, "procrastinate": UnorderedProcrastinate}),

@@ -1,11 +1,12 @@
-"""The same service on procrastinate and on PgQueuer.
+"""The same service on procrastinate, PgQueuer and Oban.
 
-Both enqueue in the business transaction. They finish a job outside the handler's transaction, so
+All enqueue in the business transaction. They finish a job outside the handler's transaction, so
 the handler inserts an inbox row to apply its effect once.
 """
 
 import asyncio
 import json
+import sys
 import uuid
 
 import asyncpg
@@ -16,6 +17,11 @@ import uvloop
 from sqlalchemy import orm
 
 from tests.benchmarks.whole_path.services import NOTE, POOL_SIZE, Base, Service, Setup, add_effect
+
+HAS_OBAN = sys.version_info >= (3, 12)
+if HAS_OBAN:
+    import oban
+    import oban.schema
 
 sa.Table("inbox", Base.metadata, sa.Column("id", sa.String(36), primary_key=True))
 _DEDUPLICATE = sa.text("INSERT INTO inbox VALUES (:id) ON CONFLICT DO NOTHING")
@@ -108,6 +114,47 @@ class PgQueuer(Service):
             if connection not in self._queries:
                 self._queries[connection] = pgqueuer.Queries(pgqueuer.AsyncpgDriver(connection))
             await self._queries[connection].enqueue("handle", json.dumps(_body(number)).encode())
+
+
+class Oban(Service):
+    """On async psycopg and uvloop. Like PgQueuer, it runs jobs concurrently and in no order."""
+
+    is_async = True
+    async_driver = "psycopg"
+    is_ordered = False
+    new_loop = staticmethod(uvloop.new_event_loop)
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup)
+        sessions = self.sessions
+
+        @oban.worker()
+        class AddEffect:
+            async def process(self, job: oban.Job) -> None:
+                async with sessions() as session, session.begin():
+                    await session.run_sync(_apply_once, job.args)
+
+        self._job_class = AddEffect
+        self.on_loop(self._connect())
+
+    def install(self) -> None:
+        super().install()
+        self.on_loop(oban.schema.install(self._pool))
+
+    def start(self) -> None:
+        self.on_loop(self._oban.start())
+
+    def commit(self, number: int) -> None:
+        self.on_loop(self._commit(number))
+
+    async def _connect(self) -> None:
+        self._pool = await oban.Oban.create_pool(_dsn(self.setup.url))
+        self._oban = oban.Oban(pool=self._pool, queues={"default": POOL_SIZE})
+
+    async def _commit(self, number: int) -> None:
+        async with self.sessions() as session, session.begin():
+            await session.run_sync(self.change_order, number)
+            await self._oban.enqueue(self._job_class.new(_body(number)), conn=session)
 
 
 def _apply_once(session: orm.Session, body: dict) -> None:

@@ -86,6 +86,7 @@ class Service(ABC):
     """The work that is the same for every contender."""
 
     is_async = False
+    async_driver = "asyncpg"
     is_ordered = True
     order_class: type[Order | PlainOrder] = PlainOrder
     new_loop = staticmethod(asyncio.new_event_loop)
@@ -96,7 +97,7 @@ class Service(ABC):
         self.loop = self.new_loop()
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
         if self.is_async:
-            url = setup.url.set(drivername="postgresql+asyncpg")
+            url = setup.url.set(drivername=f"postgresql+{self.async_driver}")
             self.engine = create_async_engine(url, pool_size=POOL_SIZE, max_overflow=_MAX_OVERFLOW)
             self.sessions = async_sessionmaker(self.engine, expire_on_commit=False)
         else:

@@ -1,8 +1,8 @@
-"""procrastinate with its default settings, and ``batch_defer``."""
+"""procrastinate with its default settings, and ``batch_defer``. An urgent job has priority."""
 
 import procrastinate
 
-from tests.benchmarks.jobs.contender import NOTE, WRITER, Contender, Setup
+from tests.benchmarks.jobs.contender import NOTE, URGENT, WRITER, Contender, Setup
 
 
 class Queue(Contender):
@@ -21,7 +21,10 @@ class Queue(Contender):
             await self.handle_async(number)
 
         handler = handle_async if self.handlers.is_async else handle
-        self._tasks = {kind: self._app.task(name=kind)(handler) for kind in self.handlers.kinds}
+        self._tasks = {
+            kind: self._app.task(name=kind, priority=int(kind == URGENT))(handler)
+            for kind in self.handlers.kinds
+        }
 
     def install(self) -> None:
         self._app.open()
