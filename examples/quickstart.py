@@ -60,13 +60,12 @@ def pack(event: OrderPaid) -> None:
 
 def main(folder: Path) -> None:
     engine = sa.create_engine(f"sqlite:///{folder / 'shop.db'}")
-    app = Application(
+    app = Application.service(
+        "shop",
         engine,
         metadata=Base.metadata,
-        events=[OrderPlaced, OrderPaid],
         routers=[router],
-        durable=True,
-        strict=True,
+        events=[OrderPlaced],  # the events that no subscriber names
     )
     Base.metadata.create_all(engine)  # the orders and the library's tables
 

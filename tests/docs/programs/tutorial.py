@@ -1,5 +1,25 @@
 """Uses the tutorial's two services, which are in the current folder."""
 
+from contextlib import ExitStack
+from pathlib import Path
+
+_WORKER_ROLES = ["relay", "consume"]
+_WAITING_EVENT_ID = Path("waiting-event-id")
+
+
+def leave_an_order_waiting():
+    """Register the subscribers without a broker, and then store an event that is not handled."""
+    import shop_without_broker as shop
+
+    shop.app.start(roles=_WORKER_ROLES)
+    shop.app.shutdown()
+    shop.place("order-4", "teapot")
+    with shop.app.unit_of_work() as work:
+        work.get(shop.Order, "order-4").pay()
+        work.commit()
+    (paid,) = shop.app.committed_events(work)
+    _WAITING_EVENT_ID.write_text(paid.event_id)
+
 
 def pay_an_order():
     from datetime import timedelta
@@ -9,13 +29,18 @@ def pay_an_order():
 
     shop.app.create_topics()
     billing.app.create_topics()
-    with shop.app, billing.app:
+    with billing.app, ExitStack() as stack:
+        shop.app.start(roles=_WORKER_ROLES)
+        stack.callback(shop.app.shutdown)
+        waiting = shop.OrderPaid(
+            event_id=_WAITING_EVENT_ID.read_text(), aggregate_id="order-4", product="teapot"
+        )
         shop.place("order-5", "kettle")
         with shop.app.unit_of_work() as work:
             work.get(shop.Order, "order-5").pay()
             work.commit()
         (paid,) = shop.app.committed_events(work)
-        shop.app.wait_until_handled(paid, "warehouse", timeout=timedelta(seconds=60))
+        shop.app.wait_until_handled([waiting, paid], "warehouse", timeout=timedelta(seconds=60))
         received = billing.OrderPaid(
             event_id=paid.event_id, aggregate_id="order-5", product="kettle"
         )
