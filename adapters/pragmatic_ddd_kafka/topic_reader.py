@@ -16,6 +16,7 @@ from pragmatic_ddd_kafka.messages import ReceivedRecord
 
 _END_OF_PARTITION: Final = KafkaError._PARTITION_EOF  # noqa: SLF001 - a public constant
 _POLL_SECONDS: Final = 0.1
+_LEADER_CHANGES: Final = (KafkaError.NOT_LEADER_FOR_PARTITION, KafkaError.LEADER_NOT_AVAILABLE)
 
 
 @attrs.frozen
@@ -37,10 +38,7 @@ class TopicReader:
 
     def offsets(self) -> dict[int, range]:
         """Return the current offsets of each partition that has records."""
-        seconds, offsets = self.timeout.total_seconds(), {}
-        for number in self.partitions():
-            partition = TopicPartition(self.topic, number)
-            offsets[number] = range(*self.client.get_watermark_offsets(partition, timeout=seconds))
+        offsets = {number: self._offsets_of(number) for number in self.partitions()}
         return {number: found for number, found in offsets.items() if found}
 
     def committed(self, partitions: Iterable[int]) -> dict[int, int]:
@@ -72,6 +70,19 @@ class TopicReader:
             found.setdefault(partition, record)
             self.client.pause([TopicPartition(self.topic, partition)])
         return found
+
+    def _offsets_of(self, number: int) -> range:
+        """Wait for the partition's leader, which is missing in a new topic and after a failover."""
+        seconds = self.timeout.total_seconds()
+        deadline = time.monotonic() + seconds
+        partition = TopicPartition(self.topic, number)
+        while True:
+            try:
+                return range(*self.client.get_watermark_offsets(partition, timeout=seconds))
+            except KafkaException as error:
+                if error.args[0].code() not in _LEADER_CHANGES or time.monotonic() > deadline:
+                    raise
+            time.sleep(_POLL_SECONDS)
 
     def _next(self) -> tuple[int, ReceivedRecord | None]:
         """Return a partition and its next record, or ``None`` at its end."""
