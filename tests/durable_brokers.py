@@ -158,14 +158,19 @@ class DurableBrokerTests:
             (key,) = settings
             assert (key in diagnosis) == (broker_name == self.over)
 
+        app.start(roles="write")
+        app.shutdown()
+        # By default, the other brokers start a new group at the beginning.
+        assert (warning in caplog.text) == self.over.startswith("rocketmq")
+        caplog.clear()
+
         with app:
             with app.session() as session, session.begin():
                 enqueue(session, Count(number=1))
             wait_for(lambda: bool(handled), _PATIENCE_SECONDS, "the job")
 
         assert [job.number for job in handled] == [1]
-        # By default, the other brokers start a new group at the beginning.
-        assert (warning in caplog.text) == self.over.startswith("rocketmq")
+        assert warning not in caplog.text  # this start is what the warning asks for
         if self.over != "kafka":  # there, a partition without records still has no offset
             assert warning not in str(at_end.diagnose())
 

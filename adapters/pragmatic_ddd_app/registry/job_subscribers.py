@@ -34,6 +34,7 @@ _DECLARE = (
 _START_FIRST = "start a consumer before you enqueue jobs"
 # The settings that make a new group start at the end. RocketMQ has none.
 _START_SETTINGS = {"kafka": "kafka.auto-offset-reset", "redis": "redis.new-group-starts-at"}
+_ROCKETMQ = ("rocketmq", "rocketmq-grpc")
 
 
 class _ISubscriptions(Protocol):
@@ -106,8 +107,13 @@ class JobSubscribers:
             protected_for = SERVED_WITHIN - max(age, dt.timedelta())
             self._exists_until[key] = read_at + protected_for.total_seconds()
 
-    def warnings(self, *, asks_broker: bool) -> Iterator[Problem]:
-        """Yield each way in which a job could still be dropped, with its fix."""
+    def warnings(
+        self, *, asks_broker: bool, starting: Sequence[Subscription] = ()
+    ) -> Iterator[Problem]:
+        """Yield each way in which a job could still be dropped, with its fix.
+
+        ``starting`` has the subscribers that this process is about to run.
+        """
         for recurring in self._setup.recurring.values():
             job = self.classes.get(recurring.event_type)
             if job is not None and not self._subscribers_of(job):
@@ -121,16 +127,16 @@ class JobSubscribers:
             yield warning(
                 problem, "set it to fail, or start a new consumer before you enqueue such a job"
             )
-        for topic in self._topics_without_position() if asks_broker else ():
+        for topic in self._topics_without_position(starting) if asks_broker else ():
             problem = (
                 f"group {self.group} has no position on topic {topic} yet, so it can miss the "
                 "jobs that are published before it has one"
             )
             yield warning(problem, self._start_advice())
 
-    def log_warnings(self, *, asks_broker: bool) -> None:
+    def log_warnings(self, *, asks_broker: bool, starting: Sequence[Subscription]) -> None:
         """Log the ``warnings``. Call it before the consumer starts and gets a position."""
-        for problem in self.warnings(asks_broker=asks_broker):
+        for problem in self.warnings(asks_broker=asks_broker, starting=starting):
             _logger.warning("%s", problem)
 
     def _check_group(self, connection: sa.Connection) -> None:
@@ -139,19 +145,28 @@ class JobSubscribers:
             raise ConfigurationError(list(map(str, problems)))
         self._is_group_checked = True
 
+    @property
+    def _broker(self) -> str:
+        return getattr(self._messaging.inspected, "config_prefix", "")
+
     def _start_advice(self) -> str:
-        broker = getattr(self._messaging.inspected, "config_prefix", "")
-        if setting := _START_SETTINGS.get(broker):
+        if setting := _START_SETTINGS.get(self._broker):
             return f"{_START_FIRST}, or keep the default of {setting}"
         return _START_FIRST
 
-    def _topics_without_position(self) -> Sequence[str]:
+    def _topics_without_position(self, starting: Sequence[Subscription]) -> Sequence[str]:
         manager = self._messaging.inspected
         if self.group is None or not offers(manager, IReportsStartPositions):
             return ()
+        # On RocketMQ, starting a consumer is the whole remedy, and it warns if it skips events.
+        consumed: set[str] = set()
+        if self._broker in _ROCKETMQ:
+            consumed.update(*map(self._subscriptions.topics_of, starting))
         try:
             topics = self._messaging.topics((name, None) for name in self.classes)
-            return manager.topics_without_position(topics)
+            return manager.topics_without_position(
+                [topic for topic in topics if topic not in consumed]
+            )
         except PragmaticError as error:  # the start and the other checks report its cause
             _logger.debug("cannot read the positions of group %s: %s", self.group, error)
             return ()

@@ -111,7 +111,8 @@ class Runtime:
             if roles:
                 self._mismatches.report_at_start()
             if subscriptions.jobs is not None:
-                subscriptions.jobs.log_warnings(asks_broker=bool(roles))
+                starting = subscriptions.run_by(roles, self._excluded)
+                subscriptions.jobs.log_warnings(asks_broker=bool(roles), starting=starting)
             if (setup := subscriptions.durable) is not None:
                 stack.callback(self._transactions.close)
                 if setup.recurring and "relay" in roles:
