@@ -6,7 +6,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd_app import Application
 from tests.acceptance.soak import effects, growth, shop
-from tests.acceptance.soak.verdict import problems
+from tests.acceptance.soak.verdict import problems, unexpected_warnings
 
 
 @pytest.mark.parametrize(
@@ -34,11 +34,13 @@ def test_each_business_row_needs_its_effects_and_each_effect_its_row():
         session.add(shop.Effect(subscriber="checkouts", key="paid", number=1))
         session.add(shop.Effect(subscriber="reminders", key="paid", number=1))
         session.add(shop.Effect(subscriber="mail", key="2", number=1))
+        session.add(shop.Effect(subscriber="sweeps", key="", number=7))
+        session.add(shop.Effect(subscriber="sweeps", key="", number=9))
 
         faults = effects.count_faults(session)
     engine.dispose()
 
-    assert faults == {"lost": 5, "applied_twice": 0, "overtaken": 0, "unexpected": 2}
+    assert faults == {"lost": 6, "applied_twice": 0, "overtaken": 0, "unexpected": 2}
 
 
 @pytest.mark.parametrize(
@@ -65,18 +67,41 @@ def test_only_lasting_growth_is_reported(quantity, value_at, is_growing):
 def test_every_table_of_the_library_but_the_archive_is_watched():
     metadata = sa.MetaData()
     engine = sa.create_engine("sqlite://")
-    Application(engine, metadata=metadata, events=shop.EVENTS, durable=True, archive=True)
+    Application(engine, metadata=metadata, routers=[shop.router], durable=True, archive=True)
 
     assert [name for name in metadata.tables if not growth.is_bounded(name)] == [growth.ARCHIVE]
 
 
-@pytest.mark.parametrize(("outcome", "is_problem"), [("500", True), ("ReadError", False)])
-def test_an_error_status_fails_the_run(outcome, is_problem):
+@pytest.mark.parametrize(
+    ("change", "is_problem"),
+    [
+        ({"requests": {"200": 500, "500": 1}}, True),
+        ({"requests": {"200": 500, "ReadError": 1}}, False),
+        ({"cron_ticks": 0}, True),
+        ({"unexpected_warnings": ["a line"]}, True),
+    ],
+)
+def test_an_error_status_a_missing_tick_or_a_warning_fails_the_run(change, is_problem):
     report = dict.fromkeys(effects.FAULTS, 0) | {
         "minutes": 1,
         "events": 600,
+        "cron_ticks": 1,
+        "unexpected_warnings": [],
         "exit_codes": {},
-        "requests": {"200": 500, outcome: 1},
+        "requests": {"200": 500},
     }
 
-    assert any(problems(report)) == is_problem
+    assert any(problems(report | change)) == is_problem
+
+
+def test_only_warnings_about_injected_failures_are_expected():
+    retry = "12:00:00 WARNING processing: subscriber 'mail' failed and will retry in 1.0 s"
+    expected = ["12:00:00 INFO process: started", f"{retry}: RuntimeError: the partner has refused"]
+    unexpected = [
+        f"{retry}: KeyError: 7",
+        "12:00:00 ERROR relay: the round has failed",
+        "ERROR:    Exception in ASGI application",
+        "shop.py:7: SAWarning: a connection was not returned",
+    ]
+
+    assert unexpected_warnings("\n".join(expected + unexpected)) == unexpected

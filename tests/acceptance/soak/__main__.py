@@ -17,7 +17,7 @@ from tests.acceptance.soak import effects, growth, shop
 from tests.acceptance.soak.chart import chart
 from tests.acceptance.soak.deployment import Process, deployed, run_command
 from tests.acceptance.soak.traffic import ACCOUNTS, Traffic
-from tests.acceptance.soak.verdict import problems
+from tests.acceptance.soak.verdict import problems, unexpected_warnings
 from tests.databases import own_database
 
 _REPORT = Path("build/soak.json")
@@ -29,6 +29,8 @@ _DRAIN_SECONDS = 300
 _EVENTS = sa.text(
     f"SELECT (SELECT count(*) FROM outbox_message) + (SELECT count(*) FROM {growth.ARCHIVE})"
 )
+_COMMANDS = sa.select(sa.func.sum(shop.Account.charges))
+_CRON_TICKS = sa.select(sa.func.count()).where(shop.Effect.subscriber == "sweeps")
 
 
 def main() -> int:
@@ -68,17 +70,22 @@ def _soak(url: str, minutes: float) -> dict[str, Any]:
         doctor = run_command(url, "doctor")
     with engine.connect() as connection:
         events = connection.scalar(_EVENTS)
+        commands = int(connection.scalar(_COMMANDS))
+        cron_ticks = connection.scalar(_CRON_TICKS)
     log = "".join(path.read_text() for path in _LOGS.glob("*.log"))
     (_LOGS / "checks.txt").write_text(status.stdout + doctor.stdout)
     return {
         "minutes": minutes,
         "events": events,
+        "commands": commands,
+        "cron_ticks": cron_ticks,
         **faults,
         "restarts": restarts,
         "retries": log.count("will retry"),
         "timeouts": sum("will retry" in line and "Timeout" in line for line in log.splitlines()),
         "tracebacks": log.count("Traceback (most recent call last)"),
         "log_lines": log.count("\n"),
+        "unexpected_warnings": unexpected_warnings(log),
         "requests": dict(traffic.outcomes),
         "exit_codes": {"status --check": status.returncode, "doctor": doctor.returncode},
         "samples": samples,

@@ -103,10 +103,10 @@ def deployed(database_url: str, logs: Path) -> Iterator[dict[str, Process]]:
     names = ("worker", "worker-restarted", "web", "web-restarted")
     processes = {name: Process(name, database_url, logs) for name in names}
     with contextlib.ExitStack() as stack:
+        # The workers start first, so that the new group has a position before the first job.
         for process in processes.values():
             process.start()
             stack.callback(process.kill)
-        for process in processes.values():
             process.wait_until_ready()
         yield processes
         for process in processes.values():

@@ -54,6 +54,9 @@ def _expected(
     for account in session.scalars(sa.select(shop.Account)):
         for subscriber in ("ledger", "statements"):
             yield (subscriber, account.id), range(1, account.charges + 1)
+    # One worker is always running, so no tick may be skipped. The verdict checks their number.
+    if minutes := applied.get(("sweeps", "")):
+        yield ("sweeps", ""), range(min(minutes), max(minutes) + 1)
     for mail_id in session.scalars(sa.select(shop.Mail.id)):
         yield ("mail", str(mail_id)), [1]
     for order in session.scalars(sa.select(shop.Order)):

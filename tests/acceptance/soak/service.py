@@ -7,6 +7,7 @@ import time
 import sqlalchemy as sa
 from fastapi import FastAPI, Response
 
+from pragmatic_ddd.ports import IUnitOfWork
 from pragmatic_ddd_app import Application, enqueue
 from tests import servers
 from tests.acceptance.soak import shop
@@ -23,17 +24,15 @@ engine = sa.create_engine(
     # glibc keeps that memory for each thread that has connected, which would hide a real leak.
     connect_args={"ssl_disabled": True},
 )
-app = Application(
+app = Application.service(
+    engine.url.database,
     engine,
     metadata=shop.Base.metadata,
-    events=shop.EVENTS,
     routers=[shop.router],
-    durable=True,
     archive=True,
     roles="write",
     broker=f"rocketmq://{servers.rocketmq_name_server()}",
     topic=engine.url.database,
-    group=engine.url.database,
     # An hour is the shortest retention of deliveries and sagas.
     settings={
         "outbox.retention": "5min",
@@ -44,14 +43,15 @@ app = Application(
 api = FastAPI(lifespan=app.lifespan)
 
 
+def charge_account(key: str, work: IUnitOfWork) -> None:
+    account = work.get(shop.Account, key)
+    account.charges += 1
+    account.collect_event(shop.Charged(aggregate_id=key, number=account.charges, note="x" * 300))
+
+
 @api.post("/accounts/{key}/charges")
 def charge(key: str) -> None:
-    with app.unit_of_work() as work:
-        account = work.get(shop.Account, key)
-        account.charges += 1
-        event = shop.Charged(aggregate_id=key, number=account.charges, note="x" * 300)
-        account.collect_event(event)
-        work.commit()
+    app.execute(charge_account, key)
 
 
 @api.post("/orders/{key}")

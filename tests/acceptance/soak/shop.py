@@ -16,6 +16,7 @@ from pragmatic_ddd_app import (
     Saga,
     Versioned,
     handles,
+    invariant,
     starts_with,
 )
 
@@ -61,13 +62,18 @@ class SendMail(Job, name="shop.send-mail"):
     mail_id: int
 
 
-EVENTS = [Charged, OrderPlaced, OrderPaid, ReminderDue, PaymentOverdue, CheckoutEnded, SendMail]
+class Sweep(Job, name="shop.sweep"):
+    minute: int
 
 
 class Account(Base, Versioned, AggregateRoot, name="shop.account"):
     __tablename__ = "accounts"
     id: orm.Mapped[str] = orm.mapped_column(sa.String(36), primary_key=True)
     charges: orm.Mapped[int]
+
+    @invariant("the number of charges cannot be negative")
+    def has_valid_count(self) -> bool:
+        return self.charges >= 0
 
 
 class Order(Base, Versioned, AggregateRoot, name="shop.order"):
@@ -135,6 +141,12 @@ def _misbehave(session: orm.Session) -> None:
 
 router = Router()
 router.saga(Checkout, concurrency=2)
+router.cron("sweeps", "* * * * *", lambda tick: Sweep(minute=int(tick.timestamp()) // 60))
+
+
+@router.subscriber("sweeps", timeout=_TIMEOUT)
+def sweep(job: Sweep, session: orm.Session) -> None:
+    session.add(Effect(subscriber="sweeps", key="", number=job.minute))
 
 
 @router.subscriber("ledger", concurrency=2, timeout=_TIMEOUT, retry=_RETRY)
