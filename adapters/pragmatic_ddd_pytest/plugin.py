@@ -16,12 +16,13 @@ class _Testers:
     """Creates the testers of one test.
 
     Attributes:
+        test_started_at: The value of ``time.perf_counter()`` before the test's first own fixture.
         cleanups: Restores their applications, without restarting those that were paused.
         restarts: Restarts them.
     """
 
-    def __init__(self, test_started_at: float) -> None:
-        self._test_started_at = test_started_at
+    def __init__(self) -> None:
+        self.test_started_at = time.perf_counter()
         self.cleanups = contextlib.ExitStack()
         self.restarts = contextlib.ExitStack()
         self._by_app: dict[int, Any] = {}
@@ -34,26 +35,30 @@ class _Testers:
         self._by_app[id(app)] = tester
         self.cleanups.callback(tester._cleanup.close)  # noqa: SLF001
         self.restarts.callback(tester.close)
-        tester._early_rows.note_since(self._test_started_at)  # noqa: SLF001
+        tester._early_rows.note_since(self.test_started_at)  # noqa: SLF001
         return tester
 
 
 @pytest.fixture
-def outbox_tester(request: "pytest.FixtureRequest") -> Iterator[Callable[..., Any]]:
+def outbox_tester() -> Iterator[Callable[..., Any]]:
     """Provide a function with the arguments of ``OutboxTester``, which returns one.
 
     Until the test ends, the application runs no thread and contacts no broker.
     """
-    testers = _Testers(getattr(request.node, _STARTED_AT, time.perf_counter()))
+    testers = _Testers()
     with testers.restarts, testers.cleanups:
         yield testers
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_fixture_setup(request: "pytest.FixtureRequest") -> None:
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(request: "pytest.FixtureRequest") -> Generator[None, Any, None]:
     """Note when a test's own fixtures begin. Shared fixtures cannot depend on its tester."""
     if request.scope == "function":
         vars(request.node).setdefault(_STARTED_AT, time.perf_counter())
+    outcome = yield
+    # Not isinstance, which would evaluate another fixture's lazy proxy.
+    if outcome.excinfo is None and type(testers := outcome.get_result()) is _Testers:
+        testers.test_started_at = getattr(request.node, _STARTED_AT, testers.test_started_at)
 
 
 @pytest.hookimpl(hookwrapper=True)  # not wrapper=, because every version of pytest loads the plugin
