@@ -94,8 +94,8 @@ class Outbox:
         assert self.cdc.apply() == "created"
         self.wait_until_ready()
 
-    def wait_until_ready(self):
-        eventually(lambda: self.cdc.status().is_ready, self.cdc.status, seconds=60)
+    def wait_until_ready(self, seconds=60):
+        eventually(lambda: self.cdc.status().is_ready, self.cdc.status, seconds=seconds)
 
     def problems(self):
         return [one.problem for one in self.cdc.status().problems]
@@ -103,13 +103,13 @@ class Outbox:
     def add(self, *ids):
         self.store.store([a_message(one) for one in ids])
 
-    def confirm_all(self):
+    def confirm_all(self, seconds=60):
         def is_confirmed():
             with contextlib.suppress(CdcError):
                 self.cdc.confirm()
             return not self.store.cdc.waiting_ids()
 
-        eventually(is_confirmed, self.cdc.status, seconds=60)
+        eventually(is_confirmed, self.cdc.status, seconds=seconds)
 
     def wait_for_rejection(self, reason):
         def is_rejected():
@@ -192,6 +192,8 @@ def an_outbox(url: sa.URL, connect_url, *, table="outbox_message", schema=None) 
     finally:
         outbox.cdc.close()
         if outbox.cdc._api.properties() is not None:
+            if is_postgresql:
+                outbox.stop()  # as `cdc remove` does: a deleted connector can still take its slot
             outbox.cdc._api.delete()
         outbox.cdc._log.remove()
         engine.dispose()

@@ -35,6 +35,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.service("kafka"), pytest.mark.timeou
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"])
 on_binlog = pytest.mark.parametrize("database", ["mariadb", "mysql"])
 
+_LARGE_BACKLOG_SECONDS = 240
+
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 TIME = '"occurred_at":"2026-01-02T03:04:05.000006+09:00"'
 VARIANTS = [
@@ -190,9 +192,9 @@ def test_an_interrupted_snapshot_loses_and_reorders_nothing(outbox):
     outbox.cdc = outbox.connector()
     outbox.cdc._api.update(outbox.cdc.config())
     outbox.cdc._api.resume()  # as after the loss of a worker
-    outbox.wait_until_ready()
+    outbox.wait_until_ready(_LARGE_BACKLOG_SECONDS)
     outbox.add("after")
-    outbox.confirm_all()
+    outbox.confirm_all(_LARGE_BACKLOG_SECONDS)
 
     assert list(dict.fromkeys(outbox.sent_ids())) == [*ids, "between", "after"]
 
@@ -674,7 +676,7 @@ def test_a_reconnect_in_the_middle_of_a_transaction_loses_and_reorders_nothing(o
     outbox.add("last")
 
     outbox.connect("PUT", "/resume")
-    outbox.confirm_all()
+    outbox.confirm_all(_LARGE_BACKLOG_SECONDS)
     assert list(dict.fromkeys(outbox.sent_ids())) == [*ids, "last"]
 
 

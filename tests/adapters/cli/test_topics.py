@@ -152,6 +152,7 @@ def test_it_is_an_error_if_no_name_server_is_reachable(shop, cli):
 
 @pytest.mark.slow
 @pytest.mark.service("rocketmq")
+@pytest.mark.timeout(600)  # starts several JVMs
 def test_a_topic_on_several_brokers_is_pinned_and_never_moved(shop, cli, tmp_path):
     with disposable_cluster(tmp_path / "cluster") as cluster:
         cluster.add_broker("broker-a")
@@ -177,6 +178,7 @@ def test_a_topic_on_several_brokers_is_pinned_and_never_moved(shop, cli, tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.service("rocketmq")
+@pytest.mark.timeout(600)  # starts several JVMs
 def test_topics_on_one_broker_get_their_group_on_the_whole_cluster(shop, tmp_path):
     with disposable_cluster(tmp_path / "cluster") as cluster:
         cluster.add_broker("broker-a")

@@ -31,6 +31,7 @@ def _fails_with(manager, message, text):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # starts several JVMs
 def test_a_dead_broker_affects_only_its_own_aggregates(tmp_path, caplog):
     to_a, to_b, handled = [], [], set()
     for aggregate in (f"order-{number}" for number in range(20)):

@@ -227,6 +227,7 @@ def test_poison_message_does_not_use_the_deliveries_of_its_successors(
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # starts several JVMs
 def test_consumer_resumes_after_a_proxy_restart(
     topic: str, calls: SubscriberCalls, proxy: Service
 ) -> None:

@@ -119,6 +119,11 @@ class Consumer:
             )
 
     def close(self):
+        # pg8000 leaks its socket if the connection is cut during the handshake.
+        if self.url.get_driver_name() == "pg8000":
+            for thread in threading.enumerate():
+                if thread.name == "inbox-probe":
+                    thread.join(timeout=20)
         self.gate.cut()
         for engine in self.engines:
             if engine.dialect.is_async:
