@@ -170,7 +170,8 @@ class DurableBrokerTests:
             wait_for(lambda: bool(handled), _PATIENCE_SECONDS, "the job")
 
         assert [job.number for job in handled] == [1]
-        assert warning not in caplog.text  # this start is what the warning asks for
+        # Only a gRPC consumer can still miss a job that is enqueued after its start.
+        assert (warning in caplog.text) == self.over.endswith("grpc")
         if self.over != "kafka":  # there, a partition without records still has no offset
             assert warning not in str(at_end.diagnose())
 

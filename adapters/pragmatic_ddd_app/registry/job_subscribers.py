@@ -34,7 +34,6 @@ _DECLARE = (
 _START_FIRST = "start a consumer before you enqueue jobs"
 # The settings that make a new group start at the end. RocketMQ has none.
 _START_SETTINGS = {"kafka": "kafka.auto-offset-reset", "redis": "redis.new-group-starts-at"}
-_ROCKETMQ = ("rocketmq", "rocketmq-grpc")
 
 
 class _ISubscriptions(Protocol):
@@ -158,11 +157,12 @@ class JobSubscribers:
         manager = self._messaging.inspected
         if self.group is None or not offers(manager, IReportsStartPositions):
             return ()
-        # On RocketMQ, starting a consumer is the whole remedy, and it warns if it skips events.
         consumed: set[str] = set()
-        if self._broker in _ROCKETMQ:
-            consumed.update(*map(self._subscriptions.topics_of, starting))
         try:
+            # This consumer stores its position before it starts, and warns if it skips events.
+            # That of the gRPC client does not.
+            if self._broker == "rocketmq":
+                consumed.update(*map(self._subscriptions.topics_of, starting))
             topics = self._messaging.topics((name, None) for name in self.classes)
             return manager.topics_without_position(
                 [topic for topic in topics if topic not in consumed]
