@@ -11,7 +11,7 @@ import pytest
 
 from tests import servers
 from tests.docs.forked_pages import PRELOADED, run_in_fork
-from tests.docs.page import program, python_blocks
+from tests.docs.page import UNEXPECTED_WARNING, program, python_blocks
 from tests.script import child_environment
 
 _ROOT = Path(__file__).parent.parent.parent
@@ -80,6 +80,7 @@ def test_page_code_runs_and_prints_the_documented_output(
         exit_code, output = _run_in_new_process(page, services, tmp_path)
 
     assert exit_code == 0, output
+    assert UNEXPECTED_WARNING not in output, output
 
 
 def test_a_page_that_prints_something_else_fails_in_a_fork(
@@ -92,6 +93,29 @@ def test_a_page_that_prints_something_else_fails_in_a_fork(
 
     assert exit_code == 1
     assert "printed\n2\n\ninstead of\n3" in output
+
+
+@pytest.mark.parametrize(
+    ("comment", "call", "expected_exit_code", "is_reported"),
+    [
+        ("", "log.warning('order %d is late', 7)", 1, True),
+        ("", "log.error('order 7 is late')", 1, True),
+        ("", "log.info('order 7 is late')", 0, False),
+        ("", "atexit.register(log.warning, 'order 7 is late')", 0, True),
+        ("<!-- logs: order ... late -->", "log.warning('order 7 is late')", 0, False),
+        ("<!-- logs: order ... late -->", "log.warning('order 7 is lost')", 1, True),
+    ],
+)
+def test_a_page_may_log_only_the_warnings_that_it_declares(
+    preloaded, tmp_path, *, comment, call, expected_exit_code, is_reported
+):
+    page = tmp_path / "page.md"
+    set_up = "import atexit, logging\nlog = logging.getLogger('shop')\nlog.setLevel('INFO')"
+    page.write_text(f"{comment}\n```python\n{set_up}\n{call}\n```\n")
+
+    exit_code, output = run_in_fork(preloaded, page, tmp_path)
+
+    assert (exit_code, UNEXPECTED_WARNING in output) == (expected_exit_code, is_reported), output
 
 
 def _environment(log_folder: Path) -> dict[str, str]:
@@ -179,11 +203,13 @@ def _write_programs(pages: list[Path], folder: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("page", _READMES, ids=lambda page: page.name)
-def test_a_readme_has_one_complete_example_with_its_output(page: Path) -> None:
-    (example,) = python_blocks(page)
+def test_a_readme_runs_both_examples_and_checks_their_output(page: Path) -> None:
+    aggregate, job, request = python_blocks(page)
 
-    assert (example.is_run, example.is_hidden, example.service) == (True, False, None)
-    assert example.prints
+    for example in (aggregate, job):
+        assert (example.is_run, example.is_hidden, example.service) == (True, False, None)
+    assert aggregate.prints
+    assert f"`{request.prints.strip()}`" in page.read_text(encoding="utf-8")
 
 
 def test_the_readmes_have_the_same_code_apart_from_comments() -> None:

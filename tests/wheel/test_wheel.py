@@ -113,7 +113,7 @@ def test_the_wheel_runs_the_quickstart_and_the_readme_in_an_environment_of_its_o
     python = tmp_path / "venv" / "bin" / "python"
     _install(python, f"{wheel}[app]", folder=tmp_path)
     quickstart = str(shutil.copy(_ROOT / "examples" / "quickstart.py", tmp_path))
-    (example,) = python_blocks(_ROOT / "README.md")
+    example, job, request = python_blocks(_ROOT / "README.md")
     (tmp_path / "readme.py").write_text(example.source)
 
     assert _run(str(python), quickstart, cwd=tmp_path).strip()
@@ -122,14 +122,19 @@ def test_the_wheel_runs_the_quickstart_and_the_readme_in_an_environment_of_its_o
         str(python), "-c", "import pragmatic_ddd; print(pragmatic_ddd.__file__)", cwd=tmp_path
     ).startswith(str(tmp_path))
 
+    _install(python, "fastapi", "httpx", folder=tmp_path)
+    (tmp_path / "receipts.py").write_text(job.source + request.source)
+
+    assert _run(str(python), "receipts.py", cwd=tmp_path) == request.prints
+
 
 def _names_in(wheel: Path) -> list[str]:
     with zipfile.ZipFile(wheel) as archive:
         return archive.namelist()
 
 
-def _install(python: Path, requirement: str, *, folder: Path) -> None:
-    """Install a requirement and the locked versions of what it needs."""
+def _install(python: Path, *requirements: str, folder: Path) -> None:
+    """Install requirements and the locked versions of what they need."""
     constraints = folder / "constraints.txt"
     locked = (_ROOT / "requirements" / "dev.txt").read_text()
     constraints.write_text("\n".join(re.findall(r"^[\w.-]+==[^\\\n]+", locked, re.MULTILINE)))
@@ -137,7 +142,7 @@ def _install(python: Path, requirement: str, *, folder: Path) -> None:
     pip = [sys.executable, "-m", "pip", "--python", str(python)]
     install = [*pip, "install", "--quiet", "--no-compile", "--constraint", str(constraints)]
     done = subprocess.run(
-        [*install, requirement], capture_output=True, text=True, check=False, cwd=folder
+        [*install, *requirements], capture_output=True, text=True, check=False, cwd=folder
     )
     unreachable = done.returncode != 0 and _NO_INDEX.search(done.stderr)
     if unreachable and not servers.is_required("package_index"):
