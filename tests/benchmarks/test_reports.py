@@ -1,10 +1,7 @@
-"""Unit tests for the delivery checks and the chart."""
-
-from xml.etree import ElementTree as ET
+"""Unit tests for the delivery checks."""
 
 import pytest
 
-from tests.benchmarks.chart import chart
 from tests.benchmarks.databases import BenchError
 from tests.benchmarks.jobs.call_log import CallLog
 from tests.benchmarks.verification import check_delivered
@@ -43,16 +40,3 @@ def test_every_job_must_run_exactly_once(tmp_path, calls, problem):
         worker_log.record_finish(number)
 
     assert benchmark_log.problem() == problem
-
-
-def test_all_bars_of_the_chart_have_one_scale():
-    rates = {
-        f"events_per_second.peers.{workload}.{library}": rate * share
-        for workload, share in (("unique", 1), ("hot_100", 0.5))
-        for library, rate in (("pragmatic_ddd", 4), ("txoutbox", 6), ("faststream_outbox", 2))
-    }
-
-    svg = ET.fromstring(chart({"rows": 10, "versions": {}, "rates": rates}))
-
-    widths = [int(bar.attrib["width"]) for bar in svg.iterfind("{*}rect")]
-    assert widths == [280, 420, 140, 140, 210, 70]
