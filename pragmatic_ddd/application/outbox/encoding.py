@@ -208,8 +208,8 @@ class EventEncoding:
         self._reported_headers.add(CORRELATION_ID)
         _logger.warning(
             "event %s (%s): the headers function replaced the correlation id of the handled "
-            "message, which breaks the chain of events. Return %r only during a request. To start "
-            "a new chain on purpose, pass headers= to enqueue or record_event",
+            "message, which breaks the chain of events. Outside a request, omit the key %r. To "
+            "start a new chain on purpose, pass headers= to enqueue or record_event",
             event.event_id,
             event.event_type,
             CORRELATION_ID,
