@@ -35,7 +35,8 @@ class EarlyRows:
         ]
         if (timers := self._wiring.outbox.timers) is not None:
             table = timers.tables.timers
-            sources.append((timers.latest_insert, table, table.c.fire_at.is_not(None)))
+            latest_timer = timers._latest_insert  # noqa: SLF001
+            sources.append((latest_timer, table, table.c.fire_at.is_not(None)))
         self._candidates = [
             (table, is_waiting & (table.c.message_id == insert.message_id))
             for insert, table, is_waiting in sources

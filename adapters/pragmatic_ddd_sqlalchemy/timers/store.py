@@ -54,7 +54,6 @@ class TimerRows:
         subscribed: A subscriber for each event name, to warn once if that is used as a timeout.
         clock: Maps the database time to the time in use.
         wake: Called after a commit with the time until its first timer is due.
-        latest_insert: The last timer that ``apply`` has set.
     """
 
     def __init__(self, tables: DurableTables, store: SqlAlchemyOutboxStore) -> None:
@@ -68,7 +67,7 @@ class TimerRows:
         self.clock: Clock = database_clock
         self._on_applied: OnApplied = lambda *_: None
         self.wake: Callable[[dt.timedelta], None] = lambda _: None
-        self.latest_insert: LatestInsert | None = None
+        self._latest_insert: LatestInsert | None = None
         table = tables.timers
         sql = BatchSql(tables.timers)
         self._location = TableLocation(store.engine, table)
@@ -200,7 +199,7 @@ class TimerRows:
                 # A time in the past would be reported as overdue.
                 due = max(now, due_time(change.due, now))
                 due_times.append(due)
-                self.latest_insert = LatestInsert(change.message.message_id)
+                self._latest_insert = LatestInsert(change.message.message_id)
                 target = keyless_rows if change.owner in keep else rows
                 target.append(
                     {
