@@ -25,7 +25,14 @@ def test_released_names_and_signatures_still_work(release):
     blocks = read_blocks(RELEASED / release / "public_api.txt")
     problems = [problem for block in blocks for problem in broken_promises(block)]
 
-    minimum_blocks = {"0.1.0": 300, "0.2.0": 150, "0.3.0": 70, "0.4.0": 25, "0.5.0": 25}
+    minimum_blocks = {
+        "0.1.0": 300,
+        "0.2.0": 150,
+        "0.3.0": 70,
+        "0.4.0": 25,
+        "0.5.0": 25,
+        "0.6.0": 25,
+    }
     assert len(blocks) > minimum_blocks[release]
     assert problems == _CHANGED_BY_A_LATER_RELEASE.get(release, [])
 
