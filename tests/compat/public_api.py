@@ -139,11 +139,13 @@ def _attributes(value):
 def incompatibilities(lines, value):
     """Yield each change that breaks a program written against the snapshot ``lines``."""
     new_abstract = set(value.__abstractmethods__ if inspect.isabstract(value) else ())
+    # `dir` omits the methods and properties of an enumeration.
+    present = {*dir(value), *(_member_names(value) if inspect.isclass(value) else ())}
     for line in lines:
         name, has_signature, parameters = line.removeprefix(_ABSTRACT).partition("(")
         if line.startswith(_ABSTRACT):
             new_abstract.discard(name)
-        if name != _CALL and name not in dir(value) and name not in _attributes(value):
+        if name != _CALL and name not in present and name not in _attributes(value):
             yield f"{name} was removed"
         elif has_signature:
             member = value if name == _CALL else getattr(value, name)
