@@ -218,6 +218,17 @@ def test_the_readmes_have_the_same_code_apart_from_comments() -> None:
     assert chinese == english
 
 
+@pytest.mark.parametrize("readme", _READMES, ids=lambda page: page.name)
+def test_a_readme_has_every_figure_of_the_comparison(readme: Path) -> None:
+    def figures_of(page: Path) -> list[str]:
+        header = "| pragmatic-ddd | procrastinate | PgQueuer | Oban |"
+        table = page.read_text(encoding="utf-8").partition(header)[2].partition("\n\n")[0]
+        return re.findall(r"\| ([\d,.*]+) ", table)
+
+    assert figures_of(readme)
+    assert figures_of(readme) == figures_of(_ROOT / "docs/reference/benchmarks.md")
+
+
 def test_the_readmes_link_to_each_other_and_to_the_same_pages() -> None:
     english, chinese = map(_relative_links, _READMES)
 
