@@ -1,8 +1,11 @@
 """Reading a topic outside a consumer group."""
 
 import datetime as dt
+import itertools
 
+import attrs
 import pytest
+from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from pragmatic_ddd_kafka.topic_reader import open_reader
@@ -27,3 +30,52 @@ def test_a_new_topic_is_read_once_its_partitions_have_leaders():
             assert reader.offsets() == {}
         finally:
             admin.delete_topics([topic])[topic].result()
+
+
+class FailingOffsets:
+    """Fails a client's first offset requests, because a real election can end before they start."""
+
+    def __init__(self, client, error_codes):
+        self._client = client
+        self._error_codes = iter(error_codes)
+
+    def __getattr__(self, name):
+        return getattr(self._client, name)
+
+    def get_watermark_offsets(self, partition, timeout):
+        if (code := next(self._error_codes, None)) is not None:
+            raise KafkaException(KafkaError(code))
+        return self._client.get_watermark_offsets(partition, timeout=timeout)
+
+
+@pytest.fixture(scope="module")
+def reader():
+    topic = unique("empty")
+    admin = AdminClient({"bootstrap.servers": servers.kafka_bootstrap()})
+    admin.create_topics([NewTopic(topic, 1, 1)])[topic].result()
+    config = a_config(send_timeout=dt.timedelta(seconds=60))
+    with open_reader(config, unique("reader"), topic, None) as opened:
+        eventually(opened.partitions)
+        yield opened
+    admin.delete_topics([topic])[topic].result()
+
+
+def test_offsets_are_requested_again_after_a_leader_change(reader):
+    codes = [KafkaError.NOT_LEADER_FOR_PARTITION, KafkaError.LEADER_NOT_AVAILABLE]
+    client = FailingOffsets(reader.client, codes)
+
+    assert attrs.evolve(reader, client=client).offsets() == {}
+
+
+def test_the_wait_for_a_leader_ends_at_the_timeout(reader):
+    client = FailingOffsets(reader.client, itertools.repeat(KafkaError.LEADER_NOT_AVAILABLE))
+
+    with pytest.raises(KafkaException, match="LEADER_NOT_AVAILABLE"):
+        attrs.evolve(reader, client=client, timeout=dt.timedelta(seconds=3)).offsets()
+
+
+def test_another_error_is_not_retried(reader):
+    client = FailingOffsets(reader.client, [KafkaError.TOPIC_AUTHORIZATION_FAILED])
+
+    with pytest.raises(KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
+        attrs.evolve(reader, client=client).offsets()
