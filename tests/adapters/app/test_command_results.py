@@ -58,7 +58,7 @@ class Crate(Base, Versioned, AggregateRoot, name="crate"):
     log: orm.Mapped[list[int]] = orm.mapped_column(sa.JSON)
     size: orm.Mapped[Size] = orm.composite(orm.mapped_column("height"))
     stamp: orm.Mapped[int | None] = orm.mapped_column(onupdate=sa.text("7"))
-    manual: orm.Mapped[str | None] = orm.mapped_column(sa.Text, deferred=True)
+    instructions: orm.Mapped[str | None] = orm.mapped_column(sa.Text, deferred=True)
     boxes: orm.Mapped[list[Box]] = orm.relationship(
         cascade="all, delete-orphan", backref="crate", order_by=Box.id
     )
@@ -199,7 +199,7 @@ def test_a_hook_that_a_later_rule_triggers_invalidates_the_earlier_rules(app):
 
 def check_whole(crate):
     assert [len(box.labels) for box in crate.boxes] == [1] * len(crate.log)
-    assert {"scans", "manual"} <= sa.inspect(crate).unloaded
+    assert {"scans", "instructions"} <= sa.inspect(crate).unloaded
 
 
 @pytest.mark.parametrize("backend", EVERY_DATABASE)

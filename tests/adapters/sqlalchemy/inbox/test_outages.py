@@ -190,7 +190,8 @@ def test_refused_login_is_an_outage(consumer):
     consumer.url = consumer.url.set(username="unknown_user")
     consumer.connect()
 
-    with pytest.raises(InboxUnavailableError, match="unknown_user"):
+    # Without TLS, asyncmy abandons the login before MySQL can reject the user.
+    with pytest.raises(InboxUnavailableError, match=r"unknown_user|Public key retrieval"):
         consumer.handle()
 
 
@@ -353,6 +354,9 @@ def test_silent_pool_is_replaced_after_one_timeout(consumer, short_timeout, pre_
 
 @on_servers
 def test_silent_mark_releases_its_lock(consumer, short_timeout):
+    if consumer.url.get_driver_name() == "pymysql":
+        # MySQL offers TLS, which would hide the request from the gate.
+        consumer.connect(connect_args={"ssl_disabled": True})
     consumer.fill_pool()
     consumer.gate.drop_open_connections(at_request=b"-stalls")
 
