@@ -24,6 +24,7 @@ from tests.adapters.sqlalchemy.dialects.statement_costs import (
 )
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.databases import outbox_database, sqlite_engine
+from tests.waiting import eventually
 
 ZERO = dt.timedelta()
 LONG_AGO = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
@@ -275,6 +276,13 @@ def test_an_invalid_mode_is_rejected_at_construction(tmp_path):
             kind(**parts, config=OutboxRelayConfig(mode="cdc"))
 
 
+def estimated_unconfirmed_entries(outbox):
+    """Return MySQL's estimate, which includes the index entries that InnoDB has yet to purge."""
+    explain = f"EXPLAIN FORMAT=TRADITIONAL SELECT id FROM {outbox.table} WHERE sent_at > '9000-1-1'"
+    with outbox.engine.connect() as connection:
+        return connection.exec_driver_sql(explain).one().rows
+
+
 def test_confirmed_rows_are_not_read_even_with_statistics_from_an_outage(outbox):
     store = store_of(outbox, "cdc")
     store.store([a_message(of=str(number)) for number in range(1000)])
@@ -283,6 +291,9 @@ def test_confirmed_rows_are_not_read_even_with_statistics_from_an_outage(outbox)
         connection.exec_driver_sql(f"ANALYZE {'' if is_postgresql else 'TABLE'} {outbox.table}")
     confirm_all(store)
     store.store([a_message(), a_message()])
+    if not is_postgresql and not outbox.engine.dialect.is_mariadb:
+        # Until the purge, the range is as large as the table, so MySQL scans the whole index.
+        eventually(lambda: estimated_unconfirmed_entries(outbox) < 100)
     meter = PostgreSqlMeter("force_custom_plan") if is_postgresql else MariaDbMeter()
     sql = backend_of(outbox.engine.dialect).cdc(outbox.table, outbox.engine.dialect)
 
