@@ -5,7 +5,7 @@ import itertools
 
 import attrs
 import pytest
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from pragmatic_ddd_kafka.topic_reader import open_reader
@@ -48,23 +48,22 @@ class FailingOffsets:
         return self._client.get_watermark_offsets(partition, timeout=timeout)
 
 
-@pytest.fixture(scope="module")
-def reader():
-    topic = unique("empty")
-    admin = AdminClient({"bootstrap.servers": servers.kafka_bootstrap()})
-    admin.create_topics([NewTopic(topic, 1, 1)])[topic].result()
+@pytest.fixture
+def reader(topic):
+    """A reader of a topic that has one record."""
+    producer = Producer({"bootstrap.servers": servers.kafka_bootstrap()})
+    producer.produce(topic, b"{}", partition=0)
+    assert producer.flush(60) == 0
     config = a_config(send_timeout=dt.timedelta(seconds=60))
     with open_reader(config, unique("reader"), topic, None) as opened:
-        eventually(opened.partitions)
         yield opened
-    admin.delete_topics([topic])[topic].result()
 
 
 def test_offsets_are_requested_again_after_a_leader_change(reader):
     codes = [KafkaError.NOT_LEADER_FOR_PARTITION, KafkaError.LEADER_NOT_AVAILABLE]
     client = FailingOffsets(reader.client, codes)
 
-    assert attrs.evolve(reader, client=client).offsets() == {}
+    assert attrs.evolve(reader, client=client).offsets() == {0: range(1)}
 
 
 def test_the_wait_for_a_leader_ends_at_the_timeout(reader):

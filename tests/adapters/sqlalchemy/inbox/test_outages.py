@@ -188,10 +188,14 @@ def test_lost_and_refused_connections_are_outages(consumer, watermark):
 @on_servers
 def test_refused_login_is_an_outage(consumer):
     consumer.url = consumer.url.set(username="unknown_user")
-    consumer.connect()
+    options = {}
+    dialect = consumer.database.engine.dialect
+    if consumer.url.get_driver_name() == "asyncmy" and not dialect.is_mariadb:
+        # Otherwise asyncmy abandons a login without TLS before MySQL can reject the user.
+        options["allow_public_key_retrieval"] = True
+    consumer.connect(connect_args=options)
 
-    # Without TLS, asyncmy abandons the login before MySQL can reject the user.
-    with pytest.raises(InboxUnavailableError, match=r"unknown_user|Public key retrieval"):
+    with pytest.raises(InboxUnavailableError, match="unknown_user"):
         consumer.handle()
 
 

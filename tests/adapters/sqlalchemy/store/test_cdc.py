@@ -15,6 +15,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
+from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.dialects.statement_costs import (
@@ -278,9 +279,9 @@ def test_an_invalid_mode_is_rejected_at_construction(tmp_path):
 
 def estimated_unconfirmed_entries(outbox):
     """Return MySQL's estimate, which includes the index entries that InnoDB has yet to purge."""
-    explain = f"EXPLAIN FORMAT=TRADITIONAL SELECT id FROM {outbox.table} WHERE sent_at > '9000-1-1'"
+    explain = f"EXPLAIN FORMAT=TRADITIONAL SELECT id FROM {outbox.table} WHERE sent_at = %s"
     with outbox.engine.connect() as connection:
-        return connection.exec_driver_sql(explain).one().rows
+        return connection.exec_driver_sql(explain, (UNCONFIRMED_AT,)).one().rows
 
 
 def test_confirmed_rows_are_not_read_even_with_statistics_from_an_outage(outbox):
