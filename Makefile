@@ -100,8 +100,9 @@ model: $(READY) ## Run the model-based outbox test; SEED=7, EXAMPLES=2000
 model-durable: $(READY) ## Run the model-based test of deliveries and timers on each running database; SEED=7, RUNS=200
 	$(BIN)/pytest tests/model/durable -m slow
 
-model-aggregates: $(READY) ## Run the model-based test of aggregates and commands on each running database; SEED=7, RUNS=50
-	$(BIN)/pytest tests/model/aggregates -m slow
+model-aggregates: $(READY) ## Run the model-based test of aggregates and commands on each running database; SEED=7, COMMANDS=2000 or RUNS=50
+	$(BIN)/pytest tests/model/aggregates -m slow $(if $(RUNS),,$(if $(COMMANDS),-k differential)) \
+		$(if $(COMMANDS),,$(if $(RUNS),-k "not differential"))
 
 overlap: $(READY) ## Overlap two operations at each SQL statement; QUICK=1, SEED=7, PARTS="mariadb publish"
 	$(PYTHON) tests/services start postgresql mariadb

@@ -1,1 +1,1 @@
-"""A seeded model of one aggregate, whose stored state must equal the result of its events."""
+"""Seeded tests of aggregates: a simulation of their events, and a differential test of commits."""

@@ -6,20 +6,15 @@ import os
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.databases import EVERY_DATABASE, own_database
+from tests.model.aggregates.engines import async_engine
 from tests.model.aggregates.orders import Base, DeclaredOrder, MappedOrder, PureOrder
 from tests.model.aggregates.simulation import PlannedError, Simulation, run_without_loop
 
 _STEPS = 25
 _FIRST_SEED = int(os.environ.get("SEED") or 100)
 _RUNS = int(os.environ.get("RUNS") or 10)
-_ASYNC_DRIVERS = {
-    "sqlite": "sqlite+aiosqlite",
-    "postgresql": "postgresql+asyncpg",
-    "mariadb": "mysql+aiomysql",
-}
 
 pytestmark = [
     pytest.mark.parametrize("order_class", [DeclaredOrder, MappedOrder, PureOrder]),
@@ -39,7 +34,7 @@ def simulate(database_name, order_class, is_async, tmp_path, caplog):
             engine.dispose()
 
     async def run_async(seed):
-        engine = create_async_engine(sa.make_url(url).set(drivername=_ASYNC_DRIVERS[database_name]))
+        engine = async_engine(database_name, url)
         try:
             simulation = Simulation(engine, order_class, seed)
             async with engine.begin() as connection:

@@ -1,0 +1,203 @@
+"""An order with lines and their options, in each style of mapping."""
+
+import functools
+import itertools
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd import AggregateRoot, DomainEvent, Entity, invariant
+from pragmatic_ddd_app import Versioned
+from pragmatic_ddd_sqlalchemy import map_aggregate
+
+# One list for all rows, as in ``mapped_column(JSON, default=[])``.
+DEFAULT_NOTES = []
+
+
+class OrderTouched(DomainEvent, name="model.order.touched"):
+    number: int
+
+
+def is_valid(order):
+    """The invariant. It reads every level, so that any kind of change can make it false."""
+    options = [option for line in order.lines for option in line.options]
+    has_small_quantities = all(child.quantity < 99 for child in [*order.lines, *options])
+    return bool(order.lines) and has_small_quantities and 99 not in order.details["tags"]
+
+
+@attrs.frozen
+class Style:
+    """With ``has_constraints``, foreign keys are NOT NULL and a SKU is unique in its order."""
+
+    mapping: str
+    has_invariant: bool
+    has_constraints: bool
+
+    @property
+    def keeps_order(self):
+        return self.mapping == "map_aggregate"
+
+    @property
+    def has_backrefs(self):
+        return self.mapping == "back_populates"
+
+    @property
+    def is_declarative(self):
+        return self.mapping in ("declarative", "back_populates")
+
+    @property
+    def aggregate_name(self):
+        return f"model.{self.mapping}.{self.has_invariant:d}{self.has_constraints:d}"
+
+
+_MAPPINGS = ("map_aggregate", "map_imperatively", "declarative", "back_populates")
+STYLES = list(itertools.starmap(Style, itertools.product(_MAPPINGS, [False, True], [False, True])))
+
+
+def define_tables(metadata, *, has_constraints, has_position=True):
+    """Return the orders, lines and options. Styles share tables, because creating them is slow."""
+    prefix = _prefix(has_constraints)
+
+    def child_table(name, parent_key, parent, *items):
+        if has_position:
+            items += (sa.Column("position", sa.Integer, nullable=False, server_default="0"),)
+        return sa.Table(
+            f"{prefix}_{name}",
+            metadata,
+            # PostgreSQL's sequence does not skip the ids that the test assigns.
+            sa.Column("id", sa.Integer, sa.Identity(start=100_000), primary_key=True),
+            sa.Column(
+                parent_key,
+                parent.c.id.type,
+                sa.ForeignKey(parent.c.id),
+                nullable=not has_constraints,
+            ),
+            sa.Column("sku", sa.String(40), nullable=False),
+            sa.Column("quantity", sa.Integer, nullable=False),
+            *items,
+        )
+
+    orders = sa.Table(
+        f"{prefix}_orders",
+        metadata,
+        sa.Column("id", sa.String(40), primary_key=True),
+        sa.Column("version", sa.Integer, nullable=False),
+        sa.Column("priority", sa.Integer, nullable=False),
+        sa.Column("details", sa.JSON, nullable=False),
+    )
+    notes = sa.Column("notes", sa.JSON, nullable=False)
+    lines = child_table("lines", "order_id", orders, notes, *_unique_keys(has_constraints))
+    options = child_table("options", "line_id", lines)
+    return orders, lines, options
+
+
+@functools.cache
+def mapped_classes(style):
+    """Return the classes by the names that the statements use."""
+    define = _declarative_classes if style.is_declarative else _domain_classes
+    return {mapped_class.__name__: mapped_class for mapped_class in define(style)}
+
+
+def _domain_classes(style):
+    class Option(Entity):
+        id: int | None = None
+        sku: str
+        quantity: int
+
+    class Line(Entity):
+        id: int | None = None
+        sku: str
+        quantity: int
+        notes: list[int]
+        options: list[Option]
+
+    class Order(AggregateRoot, name=style.aggregate_name):
+        id: str
+        priority: int
+        details: dict[str, list[int]]
+        lines: list[Line]
+
+        if style.has_invariant:
+
+            @invariant("the order must be valid")
+            def is_valid(self):
+                return is_valid(self)
+
+    registry = orm.registry()
+    orders, lines, options = define_tables(
+        registry.metadata, has_constraints=style.has_constraints, has_position=style.keeps_order
+    )
+    if style.mapping == "map_aggregate":
+        map_aggregate(Order, orders, children={Line: lines, Option: options})
+    else:
+        registry.map_imperatively(Option, options)
+        registry.map_imperatively(Line, lines, properties={"options": _children(Option)})
+        registry.map_imperatively(
+            Order, orders, version_id_col=orders.c.version, properties={"lines": _children(Line)}
+        )
+    return Order, Line, Option
+
+
+def _declarative_classes(style):
+    prefix = _prefix(style.has_constraints)
+
+    def parent_key(table):
+        foreign_key = sa.ForeignKey(f"{prefix}_{table}.id")
+        return orm.mapped_column(foreign_key, nullable=not style.has_constraints)
+
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Option(Base):
+        __tablename__ = f"{prefix}_options"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        line_id: orm.Mapped[int] = parent_key("lines")
+        sku: orm.Mapped[str]
+        quantity: orm.Mapped[int]
+        if style.has_backrefs:
+            line = orm.relationship("Line", back_populates="options")
+
+    class Line(Base):
+        __tablename__ = f"{prefix}_lines"
+        __table_args__ = _unique_keys(style.has_constraints)
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        order_id: orm.Mapped[str] = parent_key("orders")
+        sku: orm.Mapped[str]
+        quantity: orm.Mapped[int]
+        notes: orm.Mapped[list[int]] = orm.mapped_column(sa.JSON, default=DEFAULT_NOTES)
+        options = _children(Option, "line" if style.has_backrefs else None)
+        if style.has_backrefs:
+            order = orm.relationship("Order", back_populates="lines")
+
+    class Order(Base, Versioned, AggregateRoot, name=style.aggregate_name):
+        __tablename__ = f"{prefix}_orders"
+        id: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+        priority: orm.Mapped[int]
+        details: orm.Mapped[dict] = orm.mapped_column(sa.JSON)
+        lines = _children(Line, "order" if style.has_backrefs else None)
+
+        if style.has_invariant:
+
+            @invariant("the order must be valid")
+            def is_valid(self):
+                return is_valid(self)
+
+    return Order, Line, Option
+
+
+def _children(child_class, back_populates=None):
+    return orm.relationship(
+        child_class,
+        cascade="all, delete-orphan",
+        order_by=lambda: child_class.sku,  # generated ids would make a seed depend on earlier ones
+        back_populates=back_populates,
+    )
+
+
+def _unique_keys(has_constraints):
+    return (sa.UniqueConstraint("order_id", "sku"),) if has_constraints else ()
+
+
+def _prefix(has_constraints):
+    return "strict" if has_constraints else "loose"
