@@ -1,11 +1,10 @@
-"""The scenario in which release 0.5.0 and the current code share the tables."""
+"""The scenario in which release 0.6.0 and the current code share the tables."""
 
 import contextlib
 import functools
 import itertools
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -20,11 +19,10 @@ from tests.acceptance.faults.durable import traced_worker
 from tests.acceptance.faults.durable.run import Run
 from tests.acceptance.faults.durable.traced_worker import run_traced, traced_events
 from tests.acceptance.faults.durable.worker import Worker
-from tests.acceptance.faults.neighbours import trace
 from tests.script import ROOT
 
-_OLD = "0.5.0"
-_OLD_COMMIT = "2e1d4f13"
+_OLD = "0.6.0"
+_OLD_COMMIT = "63d2e981"
 _CURRENT = "current"
 _RELEASES = (_OLD, _CURRENT)
 _BACKLOG_STEPS = 10
@@ -112,9 +110,6 @@ def old_release() -> Iterator[Path]:
         )
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-        missing_module = Path(folder, Path(trace.__file__).relative_to(ROOT))
-        missing_module.parent.mkdir()
-        shutil.copy(trace.__file__, missing_module)
         yield Path(folder)
 
 
