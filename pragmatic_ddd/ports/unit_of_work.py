@@ -96,10 +96,10 @@ class IUnitOfWork(Protocol):
 
     @abstractmethod
     def remove(self, aggregate: AggregateRoot) -> None:
-        """Schedule a loaded aggregate for deletion on ``commit``.
+        """Delete a loaded aggregate on ``commit``, unless ``add`` is called for it again.
 
-        Its events are still stored, with the next version. Its registered logic and rules run
-        before the deletion.
+        From now on, ``get`` does not find it. Its events are still stored, with the next version.
+        Its registered logic and rules still run.
 
         Raises:
             TypeError: The argument is not an aggregate.

@@ -95,16 +95,24 @@ class _Execution:
             except Exception as error:
                 if not _is_safe_to_retry(error, work):
                     raise
-                if attempt == self.attempts:
-                    summary = (
-                        f"command {self.function.name!r} failed in attempt {attempt}, its last"
-                    )
+                if summary := self._reason_to_stop(work, attempt):
                     if not isinstance(error, ConcurrencyError):
                         raise ConcurrencyError(f"{summary}: {error}") from error
                     error.add_note(summary)
                     raise
             back_off(min(attempt + _SKIPPED_BACKOFF_STEPS, _LAST_BACKOFF_STEP))
             attempt += 1
+
+    def _reason_to_stop(self, work: SqlAlchemyUnitOfWork, attempt: int) -> str | None:
+        if cast("OutboxSession", work.session).outbox_work.has_earlier_changes:
+            # The rollback has discarded those changes, so a retry would succeed without them.
+            return (
+                f"command {self.function.name!r} was not retried, because it added an aggregate "
+                "that was changed outside the command (load and change it inside instead)"
+            )
+        if attempt == self.attempts:
+            return f"command {self.function.name!r} failed in attempt {attempt}, its last"
+        return None
 
     def _call(self, work: SqlAlchemyUnitOfWork) -> object:
         name = self.function.name

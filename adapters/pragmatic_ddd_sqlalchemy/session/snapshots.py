@@ -37,6 +37,7 @@ from pragmatic_ddd_sqlalchemy.session.fingerprints import (
     compare,
     fingerprint,
 )
+from pragmatic_ddd_sqlalchemy.session.ownership.transaction import restore_row
 from pragmatic_ddd_sqlalchemy.session.savepoints import State
 from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
@@ -228,6 +229,7 @@ class _AggregateMappers:
             return
         if mapper not in self.inspected:
             self.inspected.add(mapper)
+            sa.event.listen(mapper, "before_update", restore_row, raw=True)
             if mutable := _find_mutable_attributes(mapper):
                 mutable.listen(mapper)
         for relationship in filter(holds_children, declared_relationships(mapper)):

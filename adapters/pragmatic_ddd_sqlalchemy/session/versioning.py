@@ -9,12 +9,13 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import attrs
-from sqlalchemy import Column, Connection, event, select
+from sqlalchemy import Column, Connection, event, select, update
 from sqlalchemy.orm import (
     ColumnProperty,
     LoaderCallableStatus,
     Mapper,
     attributes,
+    object_mapper,
     object_session,
 )
 from sqlalchemy.orm.exc import StaleDataError
@@ -25,7 +26,7 @@ from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.session.children import forget_mappings, has_children
-from pragmatic_ddd_sqlalchemy.session.savepoints import State, Write
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
 
 AnyMapper = Mapper[Any]
@@ -151,8 +152,8 @@ def _before_insert(mapper: AnyMapper, _: Connection, aggregate: AggregateRoot) -
     work, key = _work_of(state), version_key(mapper)
     if work is not None and key is not None:
         work.note_version_before(state, state.dict.get(key, _ABSENT))
-        if not state.dict.get(key):
-            # Otherwise version 0 is written if the flush reuses the row of a deleted aggregate.
+        if not state.dict.get(key) or mapper.version_id_generator is not False:
+            # Otherwise this version is written if the flush reuses the row of a deleted aggregate.
             state.dict.pop(key, None)
             state.committed_state.pop(key, None)
 
@@ -161,11 +162,31 @@ def _after_insert(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
     state: State = attributes.instance_state(aggregate)
     work = _work_of(state)
     if work is not None:
+        if work.stack is not None and any(frame.removed_versions for frame in work.stack.frames):
+            _continue_version(connection, work.stack, aggregate)
         version = _loaded_version(mapper, state)
         write = _write(connection, version, aggregate)
         work.written(state, attrs.evolve(write, is_new=True))
         if isinstance(aggregate, Saga) and aggregate is not work.started:
             work.attachment.writer.note_start(connection, aggregate)
+
+
+def _continue_version(connection: Connection, stack: FrameStack, aggregate: AggregateRoot) -> None:
+    """Give a replacement the version that it would have if no flush had deleted the old row.
+
+    At version 1, its events would precede the earlier ones, and a stale write could succeed.
+    """
+    mapper = object_mapper(aggregate)
+    key = version_key(mapper)
+    column = mapper.version_id_col
+    identity = mapper.identity_key_from_instance(aggregate)
+    found = [frame.removed_versions.get(identity) for frame in stack.frames]
+    versions = [version for version in found if isinstance(version, int)]
+    if versions and key is not None and column is not None and not _has_no_counter(mapper):
+        parts = zip(mapper.primary_key, identity[1], strict=True)
+        statement = update(column.table).where(*(part == value for part, value in parts))
+        connection.execute(statement.values({column: versions[-1]}))
+        attributes.set_committed_value(aggregate, key, versions[-1])
 
 
 def _before_update(mapper: AnyMapper, connection: Connection, aggregate: AggregateRoot) -> None:
@@ -222,6 +243,8 @@ def _after_delete(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
     work = _work_of(state)
     if work is not None:
         version = _next(_committed_version(mapper, state))
+        if work.stack is not None:
+            work.stack.top.removed_versions[state.key] = version
         work.written(state, _write(connection, version, aggregate))
 
 

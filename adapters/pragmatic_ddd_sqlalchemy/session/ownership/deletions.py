@@ -1,0 +1,296 @@
+"""The deletions of a transaction, which the program can take back until it commits.
+
+A query must not see a removed child or aggregate, so the flush before it deletes the rows. The
+program may add the object again afterwards. Such a flush therefore reads the rows first, and a
+later one inserts them again.
+"""
+
+import functools
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapper, Session, UOWTransaction, attributes
+from sqlalchemy.orm.attributes import instance_state
+
+from pragmatic_ddd_sqlalchemy.session.children import child_lists, loaded_members, parent_links
+from pragmatic_ddd_sqlalchemy.session.ownership.claims import Link
+from pragmatic_ddd_sqlalchemy.session.ownership.saved_rows import SavedRows, is_referenced
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
+
+
+@attrs.define(eq=False)
+class Deletions:
+    """The deleted roots and children of one transaction.
+
+    Attributes:
+        session: The session.
+        stack: The state of its transaction.
+        explicit: What the program has deleted itself. A stale list does not keep it.
+        expunged: Stored children that have left the session only because their new parent has.
+        postponed: The orphans that other rows still refer to.
+        may_postpone: Whether the running flush precedes a query.
+        restoring: The objects whose rows the next flush inserts again, each with its parents.
+    """
+
+    session: Session
+    stack: FrameStack
+    explicit: set[State] = attrs.field(factory=set)
+    expunged: dict[State, object] = attrs.field(factory=dict)
+    postponed: dict[Link, object] = attrs.field(factory=dict)
+    may_postpone: bool = False
+    restoring: dict[State, Sequence[State]] = attrs.field(factory=dict)
+    _by_lists: set[State] = attrs.field(factory=set)
+    _followers: dict[State, list[object]] = attrs.field(factory=dict)
+    _rows: SavedRows = attrs.field(factory=SavedRows)
+    _restored: set[State] = attrs.field(factory=set)
+
+    def note_explicit(self, instance: object) -> None:
+        """Record a call of ``Session.delete``."""
+        self.explicit.add(instance_state(instance))
+        self._note_cascade(instance)
+
+    def delete_orphan(self, child: object) -> dict[State, object]:
+        """Delete a child that has no parent, and return its descendants."""
+        Session.delete(self.session, child)  # a subclass may turn deletions into updates
+        self._by_lists.add(instance_state(child))
+        return self._note_cascade(child)
+
+    def postpone(self, link: Link) -> bool:
+        """Keep an orphan through a query if deleting it would fail; the program may move it."""
+        child, _ = link
+        if self.may_postpone and is_referenced(self.session, child):
+            self.postponed[link] = child.obj()
+            return True
+        return False
+
+    def lists_decide(self, state: State) -> bool:
+        """Return whether a deleted child is kept if a surviving parent has it."""
+        return (state in self._by_lists or state.deleted) and state not in self.explicit
+
+    def has_no_row(self, state: State) -> bool:
+        """Return whether a flush has deleted an object's row, and none has inserted it again."""
+        return state.deleted or state in self.restoring
+
+    def can_restore(self, state: State) -> bool:
+        """Return whether a flush has deleted an object, and has saved its rows."""
+        return state.deleted and state.session is self.session and state in self._rows
+
+    def take_back(self, instance: object, parents: Sequence[State] = ()) -> None:
+        """Keep an object, with what was deleted only because of it, except for its children."""
+        state = instance_state(instance)
+        self.explicit.discard(state)
+        if self.can_restore(state):
+            self._undelete(state, parents)
+        elif not state.deleted:
+            Session.add(self.session, instance)
+        for follower in self._followers.pop(state, ()):
+            self.take_back(follower)
+
+    def prepare_flush(self, is_covered: Callable[[State], bool], *, is_final: bool) -> None:
+        """Save what the flush deletes, and delete now what would block one of its writes."""
+        deleted = set(map(instance_state, self.session.deleted))
+        if not deleted:
+            return
+        followers = {
+            instance_state(follower)
+            for state in deleted
+            for follower in self._followers.get(state, ())
+        }
+        covered = [state for state in deleted if is_covered(state) or state in followers]
+        for replaced, replacement in self._replacements(covered):
+            if replacement.key is None and _new_key(replacement) == replaced.key:
+                _reset_omitted_columns(replacement)  # SQLAlchemy updates the row instead
+            elif replaced.persistent:
+                self._delete_now(replaced)
+        if not is_final:
+            self._save([state for state in covered if state.persistent], others=deleted)
+
+    def restore_row(self, connection: sa.Connection, state: State) -> None:
+        """Insert the row of an object that was taken back. Call this just before its UPDATE."""
+        parents = self.restoring.get(state)
+        if parents is None:
+            return
+        self.restoring[state] = ()  # a tree may have a cycle
+        for parent in parents:
+            self.restore_row(connection, parent)
+        if self.restoring.pop(state, None) is not None:
+            self._rows.restore(connection, state, self.has_no_row)
+
+    def prepare_commit(self) -> None:
+        """Keep the commit from detaching the restored objects along with the deleted ones."""
+        transaction = self.stack.frames[0].transaction
+        for state in self._restored:
+            if state.persistent:
+                transaction._deleted.pop(state, None)  # noqa: SLF001
+
+    def roll_back_savepoint(self) -> None:
+        """Forget the deletions that the rollback has undone."""
+        self.explicit = {state for state in self.explicit if state.deleted}
+        self._by_lists = {state for state in self._by_lists if state.deleted}
+        self._followers = {
+            state: found for state, found in self._followers.items() if state.deleted
+        }
+        self.expunged.clear()
+        self.postponed.clear()
+        self.restoring.clear()
+
+    def _note_cascade(self, head: object) -> dict[State, object]:
+        """Record what a deletion has cascaded to, and return the children among that."""
+        children: dict[State, object] = {}
+        pending = [instance_state(head)]
+        while pending:
+            state = pending.pop()
+            for relationship in state.mapper.relationships:
+                targets = loaded_members(state, relationship) if relationship.cascade.delete else ()
+                for target in targets:
+                    target_state = instance_state(target)
+                    if relationship not in child_lists(state.mapper):
+                        self._follow(state, target_state)
+                    elif target_state not in children:
+                        children[target_state] = target
+                        pending.append(target_state)
+        self._by_lists.update(children)
+        return children
+
+    def _follow(self, owner: State, target: State) -> None:
+        """Tie an object that no list decides on, and its own cascade, to its owner."""
+        for state in _with_cascade(target):
+            if state.persistent and state not in self.explicit:
+                self.explicit.add(state)
+                self._followers.setdefault(owner, []).append(state.obj())
+
+    def _replacements(self, deleted: Collection[State]) -> Iterator[tuple[State, State]]:
+        """Yield each deleted object whose key or unique value a written object takes."""
+        holders = {key: state for state in deleted for key in _unique_values(state, stored=True)}
+        mappers = {state.mapper.base_mapper for state in deleted}
+        written = map(instance_state, (*self.session.new, *self.session.dirty))
+        for state in [state for state in written if state.mapper.base_mapper in mappers]:
+            keys = _unique_values(state, stored=False)
+            for replaced in dict.fromkeys(holders[key] for key in keys if key in holders):
+                yield replaced, state
+
+    def _delete_now(self, head: State) -> None:
+        """Delete an object ahead of the flush, which would insert before it deletes."""
+        doomed = set(map(instance_state, self.session.deleted))
+        states = _with_stored_children(head)
+        states += [
+            state for state in _with_cascade(head) if state in doomed and state not in states
+        ]
+        objects = [state.obj() for state in states]  # the session releases them
+        self._save(states, others=())
+        flush = UOWTransaction(self.session)
+        flush.transaction = self.stack.top.transaction
+        for state in states:
+            flush.register_object(state, isdelete=True)
+        flush.execute()
+        flush.finalize_flush_changes()
+        for state, instance in zip(states, objects, strict=True):
+            if state not in doomed:  # it moves to another parent, which may not have a row yet
+                self.take_back(instance)
+
+    def _save(self, states: Sequence[State], *, others: Collection[State]) -> None:
+        # A deleted object cannot load its attributes, but the program may still read them.
+        for state in states:
+            for name in state.expired_attributes.intersection(state.mapper.column_attrs.keys()):
+                if not state.mapper.column_attrs[name].deferred:
+                    getattr(state.obj(), name)
+        self.stack.top.undo.append(self._rows.save(self.session, states, others))
+
+    def _undelete(self, state: State, parents: Sequence[State]) -> None:
+        instance = state.obj()
+        occupant = None if state.key is None else self.session.identity_map.get(state.key)
+        if occupant is not None and occupant in self.session.deleted:
+            self._delete_now(instance_state(occupant))
+        self.stack.top.undo.append(self._deleting_again(state))
+        self.session._update_impl(state, revert_deletion=True)  # noqa: SLF001  # as a rollback does
+        attributes.flag_dirty(instance)
+        self.restoring[state] = parents
+        self._restored.add(state)
+
+    def _deleting_again(self, state: State) -> Callable[[], None]:
+        """Return what undoes ``_undelete`` after a rollback, which expires the object."""
+        instance = state.obj()
+        changed = [name for name in state.committed_state if name in state.mapper.column_attrs]
+        values = {name: value for name, value in state.dict.items() if name in state.mapper.attrs}
+        for relationship in state.mapper.relationships:
+            if relationship.uselist and relationship.key in values:
+                values[relationship.key] = loaded_members(state, relationship)
+        for link in parent_links(state.mapper):
+            values.update(dict.fromkeys(link.references))
+        is_deleted_in_frame = self._rows.savepoint_of(state) is self.stack.top.transaction
+
+        def delete_again() -> None:
+            if is_deleted_in_frame:
+                return
+            for name, value in values.items():
+                if name not in state.mapper.composites:
+                    attributes.set_committed_value(instance, name, value)
+            self.session._remove_newly_deleted([state])  # noqa: SLF001
+            for name in changed:
+                attributes.flag_modified(instance, name)
+
+        return delete_again
+
+
+def _with_cascade(head: State) -> list[State]:
+    return [head, *(state for _, _, state, _ in head.mapper.cascade_iterator("delete", head))]
+
+
+def _with_stored_children(head: State) -> list[State]:
+    """Return an object and the loaded descendants whose rows still refer to it."""
+    states = [head]
+    for parent in states:  # grows
+        for relationship in child_lists(parent.mapper):
+            if relationship.cascade.delete and relationship.key in parent.dict:
+                history = parent.attrs[relationship.key].history
+                children = [child for child in history.non_added() if child is not None]
+                stored = [state for state in map(instance_state, children) if state.persistent]
+                states += [state for state in stored if state not in states]
+    return states
+
+
+def _new_key(state: State) -> object:
+    return state.mapper.identity_key_from_instance(state.obj())
+
+
+def _reset_omitted_columns(state: State) -> None:
+    """Keep the replaced object's values out of the columns that its replacement does not set."""
+    for prop in state.mapper.column_attrs:
+        column = prop.columns[0]
+        is_plain = isinstance(column, sa.Column) and column is not state.mapper.version_id_col
+        if not is_plain or prop.key in state.dict or column.server_default is not None:
+            continue
+        if column.default is None and column.nullable:
+            attributes.set_attribute(state.obj(), prop.key, None)
+        elif isinstance(column.default, sa.ColumnDefault) and column.default.is_scalar:
+            attributes.set_attribute(state.obj(), prop.key, column.default.arg)
+
+
+def _unique_values(state: State, *, stored: bool) -> Iterator[tuple[object, str]]:
+    """Yield an object's value for each unique key, in a form that ignores case, as MySQL does."""
+    for key, names in _unique_keys(state.mapper):
+        histories = [attributes.get_history(state.obj(), name) for name in names]
+        found = [history.non_added() if stored else history.non_deleted() for history in histories]
+        values = [next(iter(candidates), None) for candidates in found]
+        if all(value is not None for value in values):
+            text = repr(values)
+            yield key, text if isinstance(key, sa.PrimaryKeyConstraint) else text.casefold()
+
+
+@functools.lru_cache(maxsize=1000)
+def _unique_keys(mapper: Mapper[Any]) -> Sequence[tuple[object, Sequence[str]]]:
+    """Return the primary and unique keys of a class's tables, with the attributes of each."""
+    names = {column: prop.key for prop in mapper.column_attrs for column in prop.columns}
+    keys: list[sa.PrimaryKeyConstraint | sa.UniqueConstraint | sa.Index] = []
+    for table in mapper.tables:
+        if isinstance(table, sa.Table):
+            keys.append(table.primary_key)
+            keys += [key for key in table.constraints if isinstance(key, sa.UniqueConstraint)]
+            keys += [index for index in table.indexes if index.unique]
+    return [
+        (key, [names[column] for column in key.columns])
+        for key in keys
+        if len(key.columns) and all(column in names for column in key.columns)
+    ]

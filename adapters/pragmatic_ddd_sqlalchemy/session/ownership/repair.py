@@ -1,0 +1,439 @@
+"""Before a flush, gives each child the parent that lists it, and deletes those that have none.
+
+A root survives unless it is deleted. A child survives if a surviving parent has it. A parent has a
+child if it lists it, or if the child's foreign key names it and it has not removed the child. Of
+several such parents, the last to receive the child owns it.
+
+A repair raises no error and changes no list. It looks only at the unflushed changes.
+"""
+
+import enum
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.orm import PassiveFlag, Session, attributes, make_transient
+from sqlalchemy.orm.attributes import instance_state
+
+from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.mapping.child_lists import NumberedChildList
+from pragmatic_ddd_sqlalchemy.session.children import (
+    Relationship,
+    child_lists,
+    foreign_key,
+    loaded_members,
+    parent_links,
+)
+from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
+    Claim,
+    Link,
+    is_shallow_copy,
+    shallow_copy_error,
+)
+from pragmatic_ddd_sqlalchemy.session.ownership.deletions import Deletions
+from pragmatic_ddd_sqlalchemy.session.savepoints import ChildList, Frame, State
+
+# A backref can change a list that is not loaded.
+_WITHOUT_LOADING = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS
+
+_NOT_LOADED = object()  # stands for a parent that a foreign key names
+
+
+class _Fate(enum.Enum):
+    KEPT = enum.auto()
+    DELETED = enum.auto()
+    POSTPONED = enum.auto()  # it has no parent, but the database could not delete it yet
+    LEFT_TO_SQLALCHEMY = enum.auto()  # it has left one relationship and joined another
+
+
+@attrs.frozen
+class _Contents:
+    """The children in a list, and its changes since the last flush."""
+
+    members: Collection[State]
+    added: Collection[State]
+    removed: Collection[State]
+
+
+@attrs.define(eq=False)
+class Repair:
+    """One repair. Call ``run`` in ``before_flush``.
+
+    Attributes:
+        session: The session.
+        frame: The frame of its innermost transaction.
+        claims: The claims of the transaction, to which this adds.
+        deletions: The deletions of the transaction.
+        covers: Returns whether the rule applies to a relationship in this session.
+        moved: The stored children that have changed their parent.
+        marked: The links whose orphan marks must be cleared after the flush.
+        interrupted: The lists from which a removal may be in progress.
+    """
+
+    session: Session
+    frame: Frame
+    claims: dict[Link, Claim]
+    deletions: Deletions
+    covers: Callable[[Relationship], bool]
+    moved: list[object] = attrs.field(factory=list)
+    marked: list[Link] = attrs.field(factory=list)
+    interrupted: set[ChildList] = attrs.field(factory=set)
+    _deleted: set[State] = attrs.field(factory=set)
+    _scanned: set[State] = attrs.field(factory=set)
+    _affected: dict[State, object] = attrs.field(factory=dict)
+    _received: dict[Link, list[object]] = attrs.field(factory=dict)
+    _removed: set[Link] = attrs.field(factory=set)
+    _contents: dict[ChildList, _Contents] = attrs.field(factory=dict)
+    _named_parents: dict[Link, object] = attrs.field(factory=dict)
+    _parents_by_key: dict[Relationship, dict[tuple[Any, ...], object]] = attrs.field(factory=dict)
+    _fates: dict[State, _Fate] = attrs.field(factory=dict)
+    _owners: dict[Link, object] = attrs.field(factory=dict)
+    _kept: set[State] = attrs.field(factory=set)
+
+    def run(self, unsettled: Sequence[object]) -> None:
+        """Repair the session's changes, and some children that it does not report as changed."""
+        deleted = list(self.session.deleted)
+        self._deleted = set(map(instance_state, deleted))
+        for instance in (*self.session.new, *self.session.dirty, *deleted, *unsettled):
+            self._scan(instance)
+        self._affected.update((instance_state(child), child) for child in unsettled)
+        for state, child in list(self._affected.items()):
+            if self._fate(state) is _Fate.DELETED and self._is_stored(state):
+                descendants = self.deletions.delete_orphan(child)
+                self._affected.update(descendants)
+                self._deleted.update([state, *descendants])
+        for state in self._affected:
+            self._fate(state)  # before any foreign key changes
+        for state in self._affected:
+            self._apply(state)
+        for instance in self.session.new:  # also those that have just followed a kept child
+            if self._fate(instance_state(instance)) is _Fate.DELETED:
+                make_transient(instance)  # expunge() would take its stored children along
+        self._renumber()
+
+    # Finding what has changed
+
+    def _scan(self, instance: object) -> None:
+        """Note whether an object needs a decision, and the same for the children in its lists."""
+        state = instance_state(instance)
+        if state in self._scanned:
+            return
+        self._scanned.add(state)
+        for relationship in self._parent_relationships(state):
+            is_reassigned = any(
+                name in state.committed_state for name in _references(state, relationship)
+            )
+            if _is_key_assigned(state, relationship):
+                is_reassigned = True
+                self._let_key_win(state, relationship)
+            is_marked = _last_parent(state, relationship) is False
+            if is_reassigned or is_marked or not self._is_stored(state):
+                self._affected[state] = instance
+        has_no_row = state.key is None or self.deletions.has_no_row(state)
+        for relationship in filter(self.covers, child_lists(state.mapper)):
+            if has_no_row or relationship.key in state.committed_state:
+                self._scan_list(state, relationship)
+
+    def _scan_list(self, parent: State, relationship: Relationship) -> None:
+        self.frame.changed_lists[parent, relationship] = parent.obj()
+        for copied in filter(is_shallow_copy, loaded_members(parent, relationship)):
+            self.frame.rejection = shallow_copy_error(copied)  # a reload could hide it
+        contents = self._contents_of(parent, relationship)
+        for child in contents.removed:
+            self._removed.add((child, relationship))
+            self._claim(child, relationship)
+            self._affected[child] = child.obj()
+        for child in contents.members:
+            link = child, relationship
+            is_returning = child.deleted and self.deletions.has_no_row(parent)
+            if child in contents.added or child.key is None or parent.key is None or is_returning:
+                self._receive(link, parent)
+            elif _last_parent(child, relationship) is False:  # as after a swap
+                self.interrupted.add((parent, relationship))
+            elif link not in self.claims or len(self.claims[link].parents) <= 1:
+                continue
+            self._affected[child] = child.obj()
+            self._scan(child.obj())
+
+    def _receive(self, link: Link, parent: State) -> None:
+        child, relationship = link
+        receivers = self._received.setdefault(link, [])
+        receivers.append(parent.obj())
+        claim = self._claim(child, relationship)
+        claim.receive(parent.obj())
+        for receiver in receivers:  # the session does not keep the order of changes
+            if instance_state(receiver) is _last_parent(child, relationship):
+                claim.receive(receiver)
+        self.deletions.postponed.pop(link, None)
+        if child.deleted and child in self._contents_of(parent, relationship).added:
+            self.deletions.explicit.discard(child)  # this list is newer than the deletion
+
+    def _claim(self, child: State, relationship: Relationship) -> Claim:
+        if (child, relationship) not in self.claims:
+            origin = self._named_parent(child, relationship) if child.key is not None else None
+            is_loaded = origin is not None and origin is not _NOT_LOADED
+            self.claims[child, relationship] = Claim(origin, [origin] if is_loaded else [])
+        return self.claims[child, relationship]
+
+    def _let_key_win(self, child: State, relationship: Relationship) -> None:
+        """Forget the lists that an assigned foreign key has made stale."""
+        link = child, relationship
+        if link in self.claims and link not in self._received:
+            key = _child_key(child, relationship)
+            if all(
+                _parent_key(parent, relationship) != key for parent in self.claims[link].parents
+            ):
+                del self.claims[link]
+
+    # Deciding
+
+    def _fate(self, state: State) -> _Fate:
+        if state not in self._fates:
+            self._fates[state] = _Fate.KEPT  # a tree may have a cycle
+            self._fates[state] = self._decide(state)
+        return self._fates[state]
+
+    def _decide(self, state: State) -> _Fate:
+        relationships = self._parent_relationships(state)
+        is_attached = state.session is self.session and not state.deleted
+        if not relationships:
+            return _Fate.KEPT if is_attached and state not in self._deleted else _Fate.DELETED
+        if (state in self._deleted or state.deleted) and not self.deletions.lists_decide(state):
+            return _Fate.DELETED
+        joined = [
+            relationship
+            for relationship in relationships
+            if any(map(self._survives, self._received.get((state, relationship), ())))
+        ]
+        lost = [
+            relationship
+            for relationship in relationships
+            if self._find_owner(state, relationship)
+            and not any(_share_key(relationship, other) for other in joined)
+        ]
+        if lost and joined:
+            return _Fate.LEFT_TO_SQLALCHEMY
+        if lost:
+            link = state, lost[0]
+            is_orphan = link in self._removed or link in self.deletions.postponed
+            is_postponed = is_orphan and self._is_stored(state) and self.deletions.postpone(link)
+            return _Fate.POSTPONED if is_postponed else _Fate.DELETED
+        if is_attached or joined or state in self.deletions.expunged:
+            return _Fate.KEPT
+        return _Fate.DELETED
+
+    def _find_owner(self, child: State, relationship: Relationship) -> bool:
+        """Record the owner of a child, and return whether it must be deleted for lack of one."""
+        holders = self._holders(child, relationship)
+        survivors = list(filter(self._survives, holders))
+        if survivors:
+            self._owners[child, relationship] = survivors[-1]
+            return False
+        if holders and relationship.cascade.delete:
+            return True
+        is_marked = _last_parent(child, relationship) is False and not child.pending
+        link = child, relationship
+        is_removed = is_marked or link in self._removed or link in self.deletions.postponed
+        return is_removed and relationship.cascade.delete_orphan
+
+    def _holders(self, child: State, relationship: Relationship) -> list[object]:
+        """Return the parents that have a child, in the order in which they received it."""
+        claim = self.claims.get((child, relationship))
+        candidates = [] if claim is None else claim.parents
+        last_parent = _last_parent(child, relationship)
+        if child.key is None and last_parent and last_parent.obj() is not None:
+            candidates = [last_parent.obj(), *candidates]  # it may be outside the session
+        holders = [
+            parent
+            for parent in candidates
+            if child in self._contents_of(instance_state(parent), relationship).members
+        ]
+        if child.key is not None and not child.deleted and self._stays(child, relationship):
+            holders.insert(0, self._named_parent(child, relationship))
+        return holders
+
+    def _stays(self, child: State, relationship: Relationship) -> bool:
+        """Return whether the parent that a stored child's foreign key names still has it."""
+        parent = self._named_parent(child, relationship)
+        if parent is None or (child, relationship) in self.deletions.postponed:
+            return False
+        if parent is not _NOT_LOADED:
+            contents = self._contents_of(instance_state(parent), relationship)
+            if child in contents.members or child in contents.removed:
+                return child in contents.members
+            if _last_parent(child, relationship) is False:
+                return True  # expire() or refresh() has discarded the removal
+        assigned = [
+            name for name in _references(child, relationship) if name in child.committed_state
+        ]
+        return all(child.dict.get(name) is parent for name in assigned)
+
+    def _survives(self, parent: object) -> bool:
+        return parent is _NOT_LOADED or self._fate(instance_state(parent)) is not _Fate.DELETED
+
+    # Applying the decisions
+
+    def _apply(self, state: State) -> None:
+        fate = self._fates[state]
+        if fate is _Fate.KEPT:
+            self._keep(state)
+        elif fate is not _Fate.LEFT_TO_SQLALCHEMY and state.key is not None:
+            for relationship in self._parent_relationships(state):
+                if relationship.cascade.delete:
+                    self._claim(state, relationship)  # in case it returns
+                    self._mark(state, relationship, None)
+                if (state, relationship) in self.deletions.postponed:
+                    _set_references(state, relationship, None)  # or the flush clears its key
+
+    def _keep(self, state: State) -> None:
+        if state in self._kept:
+            return
+        self._kept.add(state)
+        child = self._affected[state]
+        relationships = self._parent_relationships(state)
+        owners = [self._owners.get((state, relationship)) for relationship in relationships]
+        parents = [instance_state(owner) for owner in owners if owner not in (None, _NOT_LOADED)]
+        for parent in parents:
+            if parent in self._affected:
+                self._apply(parent)  # first, because its key may include that of its own parent
+        if state.deleted and not self.deletions.can_restore(state):
+            self.frame.rejection = UnitOfWorkError(
+                f"a {state.class_.__name__} was added to a list after it was deleted: create "
+                "a new one"
+            )
+            return
+        if not self._is_stored(state) and not state.pending:
+            self.deletions.take_back(child, parents)
+        for relationship, owner in zip(relationships, owners, strict=True):
+            if owner is not None or relationship.cascade.delete:
+                self._mark(state, relationship, owner)
+            if owner is not None and owner is not _NOT_LOADED:
+                self._give_to(owner, state, relationship)
+
+    def _give_to(self, owner: object, child: State, relationship: Relationship) -> None:
+        _set_references(child, relationship, owner)
+        if child.key is not None:
+            if owner is self._named_parent(child, relationship):
+                return
+            self.moved.append(child.obj())
+        # SQLAlchemy copies the key only from a parent that has just received the child.
+        for (_, name), value in zip(
+            foreign_key(relationship), _parent_key(owner, relationship), strict=True
+        ):
+            if _is_known(value) and child.dict.get(name) != value:
+                attributes.set_attribute(child.obj(), name, value)
+
+    def _mark(self, child: State, relationship: Relationship, owner: object) -> None:
+        """Keep SQLAlchemy from deleting an orphan, and with it all that its lists hold."""
+        is_loaded = owner is not None and owner is not _NOT_LOADED
+        if is_loaded or child.key is not None:
+            child.parents[id(relationship)] = instance_state(owner) if is_loaded else child
+            self.marked.append((child, relationship))
+
+    def _renumber(self) -> None:
+        """Repair the positions that a child has received in another list meanwhile."""
+        for (parent, relationship), contents in list(self._contents.items()):
+            children = parent.dict.get(relationship.key)
+            if isinstance(children, NumberedChildList) and self._fate(parent) is _Fate.KEPT:
+                owner = parent.obj()
+                owned = [
+                    child.obj()
+                    for child in contents.members
+                    if self._owners.get((child, relationship), owner) is owner and not child.deleted
+                ]
+                children.repair_order(owned)
+
+    # Reading the objects
+
+    def _parent_relationships(self, child: State) -> list[Relationship]:
+        relationships = (link.relationship for link in parent_links(child.mapper))
+        return [
+            relationship
+            for relationship in relationships
+            if relationship in child_lists(relationship.parent) and self.covers(relationship)
+        ]
+
+    def _is_stored(self, state: State) -> bool:
+        return state.persistent and state not in self._deleted
+
+    def _contents_of(self, parent: State, relationship: Relationship) -> _Contents:
+        if (parent, relationship) not in self._contents:
+            history = attributes.get_history(parent.obj(), relationship.key, _WITHOUT_LOADING)
+            listed = loaded_members(parent, relationship) or history.added
+            self._contents[parent, relationship] = _Contents(
+                _states(listed), _states(history.added), _states(history.deleted)
+            )
+        return self._contents[parent, relationship]
+
+    def _named_parent(self, child: State, relationship: Relationship) -> object:
+        """Return the parent that a stored child's foreign key named before this repair."""
+        link = child, relationship
+        if link not in self._named_parents:
+            key = _child_key(child, relationship)
+            is_set = all(map(_is_known, key))
+            self._named_parents[link] = self._parent_with(key, link) if is_set else None
+        return self._named_parents[link]
+
+    def _parent_with(self, key: tuple[Any, ...], link: Link) -> object:
+        child, relationship = link
+        mapper = relationship.parent
+        by_name = dict(zip((name for name, _ in foreign_key(relationship)), key, strict=True))
+        names = [mapper.get_property_by_column(column).key for column in mapper.primary_key]
+        if by_name.keys() >= set(names):
+            primary_key = tuple(by_name[name] for name in names)
+            identity = mapper.identity_key_from_primary_key(primary_key, child.identity_token)
+            parent = self.session.identity_map.get(identity)
+            return parent if isinstance(parent, mapper.class_) else _NOT_LOADED
+        if relationship not in self._parents_by_key:  # the key refers to another unique column
+            self._parents_by_key[relationship] = {
+                _parent_key(parent, relationship): parent
+                for parent in self.session.identity_map.values()
+                if isinstance(parent, mapper.class_) and relationship.key in vars(parent)
+            }
+        return self._parents_by_key[relationship].get(key, _NOT_LOADED)
+
+
+def _states(children: Sequence[object]) -> Collection[State]:
+    """Return an ordered set, without the shallow copies of objects that no longer exist."""
+    states = [instance_state(child) for child in children if child is not None]
+    return {state: None for state in states if state.obj() is not None}
+
+
+def _last_parent(child: State, relationship: Relationship) -> Any:  # noqa: ANN401  # see below
+    """Return SQLAlchemy's mark: a parent's state, ``False`` for an orphan, or ``None``."""
+    return child.parents.get(id(relationship))
+
+
+def _is_key_assigned(child: State, relationship: Relationship) -> bool:
+    return any(name in child.committed_state for _, name in foreign_key(relationship))
+
+
+def _is_known(value: object) -> bool:
+    return value is not None and not isinstance(value, sa.ClauseElement)
+
+
+def _child_key(child: State, relationship: Relationship) -> tuple[Any, ...]:
+    return tuple(getattr(child.obj(), name) for _, name in foreign_key(relationship))
+
+
+def _parent_key(parent: object, relationship: Relationship) -> tuple[Any, ...]:
+    return tuple(getattr(parent, name) for name, _ in foreign_key(relationship))
+
+
+def _share_key(first: Relationship, second: Relationship) -> bool:
+    return foreign_key(first) == foreign_key(second)
+
+
+def _references(child: State, relationship: Relationship) -> Sequence[str]:
+    """Return the child's attributes that refer to its parent in a relationship."""
+    links = parent_links(child.mapper)
+    return next(link.references for link in links if link.relationship is relationship)
+
+
+def _set_references(child: State, relationship: Relationship, parent: object) -> None:
+    """Set the references to a parent without the backref, which would change the lists."""
+    for name in _references(child, relationship):
+        is_set = name in child.dict or name in child.committed_state
+        if is_set and (parent is None or child.dict.get(name) is not parent):
+            attributes.set_committed_value(child.obj(), name, parent)
