@@ -382,15 +382,14 @@ def remove_order(program):
     require_removable(program, variable)
     order_id = program.value(variable).id
     program.remove_root(variable)
-    absent_from_query = f'assert "{order_id}" not in session.scalars(sa.select(Order.id)).all()'
     match program.random.choice(["query", "get", "flush", None, None]):
         case "query":
-            program.run_on_mapped(absent_from_query)
+            _assert_gone(program, f'"{order_id}" not in session.scalars(sa.select(Order.id)).all()')
         case "get" if program.has_work:
-            program.run_on_mapped(f'assert not is_found(work, Order, "{order_id}")')
+            _assert_gone(program, f'not is_found(work, Order, "{order_id}")')
         case "get" | "flush":
             program.run_on_mapped("session.flush()")
-            program.run_on_mapped(f'assert session.get(Order, "{order_id}") is None')
+            _assert_gone(program, f'session.get(Order, "{order_id}") is None')
     match program.random.choice(["add again", "replace", None]):
         case "add again":
             program.add_root(variable)
@@ -534,6 +533,10 @@ def _add_order(program, lines, order_id=None):
     fields = f'id="{order_id or variable}", priority=7, details={{"tags": []}}, lines={lines}'
     program.run(f"{variable} = Order({fields})")
     program.add_root(variable)
+
+
+def _assert_gone(program, condition):
+    program.run_on_mapped(f'assert {condition}, "a removed order was found"')
 
 
 def _run_any(program, *statements):

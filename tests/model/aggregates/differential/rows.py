@@ -24,19 +24,14 @@ class Stored:
 
 
 class Rows:
-    """One set of tables. Each line starts with an attachment, whose table is not mapped."""
+    """One set of tables. Each line starts with an attachment."""
 
     def __init__(self, engine, outbox, *, has_constraints):
         self.engine = engine
         self.outbox = outbox
         metadata = sa.MetaData()
-        self.orders, self.lines, self.options = define_tables(
+        self.orders, self.lines, self.options, self.attachments = define_tables(
             metadata, has_constraints=has_constraints
-        )
-        self.attachments = sa.Table(
-            f"{self.lines.name}_attachments",
-            metadata,
-            sa.Column("line_id", sa.ForeignKey(self.lines.c.id, ondelete="CASCADE")),
         )
         metadata.create_all(engine)
 

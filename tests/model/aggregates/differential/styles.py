@@ -55,13 +55,14 @@ _MAPPINGS = ("map_aggregate", "map_imperatively", "declarative", "back_populates
 STYLES = list(itertools.starmap(Style, itertools.product(_MAPPINGS, [False, True], [False, True])))
 
 
-def define_tables(metadata, *, has_constraints, has_position=True):
-    """Return the orders, lines and options. Styles share tables, because creating them is slow."""
+def define_tables(metadata, *, has_constraints):
+    """Return the tables of the orders, lines, options and attachments.
+
+    Styles share tables, because creating them is slow. Only ``map_aggregate`` sets the positions.
+    """
     prefix = _prefix(has_constraints)
 
     def child_table(name, parent_key, parent, *items):
-        if has_position:
-            items += (sa.Column("position", sa.Integer, nullable=False, server_default="0"),)
         return sa.Table(
             f"{prefix}_{name}",
             metadata,
@@ -75,6 +76,7 @@ def define_tables(metadata, *, has_constraints, has_position=True):
             ),
             sa.Column("sku", sa.String(40), nullable=False),
             sa.Column("quantity", sa.Integer, nullable=False),
+            sa.Column("position", sa.Integer, nullable=False, server_default="0"),
             *items,
         )
 
@@ -89,7 +91,7 @@ def define_tables(metadata, *, has_constraints, has_position=True):
     notes = sa.Column("notes", sa.JSON, nullable=False)
     lines = child_table("lines", "order_id", orders, notes, *_unique_keys(has_constraints))
     options = child_table("options", "line_id", lines)
-    return orders, lines, options
+    return orders, lines, options, _define_attachments(lines)
 
 
 @functools.cache
@@ -125,8 +127,8 @@ def _domain_classes(style):
                 return is_valid(self)
 
     registry = orm.registry()
-    orders, lines, options = define_tables(
-        registry.metadata, has_constraints=style.has_constraints, has_position=style.keeps_order
+    orders, lines, options, _ = define_tables(
+        registry.metadata, has_constraints=style.has_constraints
     )
     if style.mapping == "map_aggregate":
         map_aggregate(Order, orders, children={Line: lines, Option: options})
@@ -155,6 +157,7 @@ def _declarative_classes(style):
         line_id: orm.Mapped[int] = parent_key("lines")
         sku: orm.Mapped[str]
         quantity: orm.Mapped[int]
+        position: orm.Mapped[int] = orm.mapped_column(server_default="0")
         if style.has_backrefs:
             line = orm.relationship("Line", back_populates="options")
 
@@ -165,6 +168,7 @@ def _declarative_classes(style):
         order_id: orm.Mapped[str] = parent_key("orders")
         sku: orm.Mapped[str]
         quantity: orm.Mapped[int]
+        position: orm.Mapped[int] = orm.mapped_column(server_default="0")
         notes: orm.Mapped[list[int]] = orm.mapped_column(sa.JSON, default=DEFAULT_NOTES)
         options = _children(Option, "line" if style.has_backrefs else None)
         if style.has_backrefs:
@@ -183,7 +187,14 @@ def _declarative_classes(style):
             def is_valid(self):
                 return is_valid(self)
 
+    _define_attachments(Line.__table__)
     return Order, Line, Option
+
+
+def _define_attachments(lines):
+    """No class maps this table, so only the database deletes its rows, along with their line."""
+    line_id = sa.Column("line_id", sa.ForeignKey(lines.c.id, ondelete="CASCADE"))
+    return sa.Table(f"{lines.name}_attachments", lines.metadata, line_id)
 
 
 def _children(child_class, back_populates=None):

@@ -80,8 +80,8 @@ def _error_faults(command):
     program = command.program
     entry_point = command.scenario.entry_point
     decision = command.decision or Decision()  # only a commit may refuse
-    if isinstance(error, AssertionError):
-        yield str(error) or "a removed order was found"
+    if isinstance(error, AssertionError) and str(error):
+        yield str(error)
     elif isinstance(error, IntegrityError) and entry_point in ("session", "handler"):
         # A session raises SQLAlchemy's errors for its own statements, as documented.
         if not decision.has_duplicate_key or decision.sharing:
