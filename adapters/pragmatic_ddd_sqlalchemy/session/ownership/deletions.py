@@ -60,10 +60,14 @@ class Deletions:
     def postpone(self, link: Link) -> bool:
         """Keep an orphan through a query if deleting it would fail; the program may move it."""
         child, _ = link
-        if self.may_postpone and is_referenced(self.session, child):
+        if self.may_postpone and self.would_fail(child):
             self.postponed[link] = child.obj()
             return True
         return False
+
+    def would_fail(self, state: State) -> bool:
+        """Return whether a foreign key without a cascade prevents the deletion of an object."""
+        return is_referenced(self.session, _with_cascade(state))
 
     def lists_decide(self, state: State) -> bool:
         """Return whether a deleted child is kept if a surviving parent has it."""
@@ -80,12 +84,15 @@ class Deletions:
     def take_back(self, instance: object, parents: Sequence[State] = ()) -> None:
         """Keep an object, with what was deleted only because of it, except for its children."""
         state = instance_state(instance)
+        followers = self._followers.pop(state, [])
+        if state.deleted:
+            self.stack.top.undo.append(functools.partial(self._follow_again, state, followers))
         self.explicit.discard(state)
         if self.can_restore(state):
             self._undelete(state, parents)
         elif not state.deleted:
             Session.add(self.session, instance)
-        for follower in self._followers.pop(state, ()):
+        for follower in followers:
             self.take_back(follower)
 
     def prepare_flush(self, is_covered: Callable[[State], bool], *, is_final: bool) -> None:
@@ -160,6 +167,10 @@ class Deletions:
             if state.persistent and state not in self.explicit:
                 self.explicit.add(state)
                 self._followers.setdefault(owner, []).append(state.obj())
+
+    def _follow_again(self, owner: State, followers: list[object]) -> None:
+        self._followers[owner] = followers
+        self.explicit.update(map(instance_state, followers))
 
     def _replacements(self, deleted: Collection[State]) -> Iterator[tuple[State, State]]:
         """Yield each deleted object whose key or unique value a written object takes."""

@@ -17,7 +17,6 @@ from sqlalchemy.orm import PassiveFlag, Session, attributes, make_transient
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.mapping.child_lists import NumberedChildList
 from pragmatic_ddd_sqlalchemy.session.children import (
     Relationship,
     child_lists,
@@ -68,7 +67,7 @@ class Repair:
         covers: Returns whether the rule applies to a relationship in this session.
         moved: The stored children that have changed their parent.
         marked: The links whose orphan marks must be cleared after the flush.
-        interrupted: The lists from which a removal may be in progress.
+        leaving: The children that a list has reported as removed but still holds, with its parent.
     """
 
     session: Session
@@ -78,7 +77,7 @@ class Repair:
     covers: Callable[[Relationship], bool]
     moved: list[object] = attrs.field(factory=list)
     marked: list[Link] = attrs.field(factory=list)
-    interrupted: set[ChildList] = attrs.field(factory=set)
+    leaving: dict[Link, State] = attrs.field(factory=dict)
     _deleted: set[State] = attrs.field(factory=set)
     _scanned: set[State] = attrs.field(factory=set)
     _affected: dict[State, object] = attrs.field(factory=dict)
@@ -150,7 +149,7 @@ class Repair:
             if child in contents.added or child.key is None or parent.key is None or is_returning:
                 self._receive(link, parent)
             elif _last_parent(child, relationship) is False:  # as after a swap
-                self.interrupted.add((parent, relationship))
+                self.leaving[link] = parent
             elif link not in self.claims or len(self.claims[link].parents) <= 1:
                 continue
             self._affected[child] = child.obj()
@@ -334,15 +333,16 @@ class Repair:
     def _renumber(self) -> None:
         """Repair the positions that a child has received in another list meanwhile."""
         for (parent, relationship), contents in list(self._contents.items()):
-            children = parent.dict.get(relationship.key)
-            if isinstance(children, NumberedChildList) and self._fate(parent) is _Fate.KEPT:
+            # The lists of map_aggregate have this method if they store their order.
+            repair_order = getattr(parent.dict.get(relationship.key), "repair_order", None)
+            if repair_order is not None and self._fate(parent) is _Fate.KEPT:
                 owner = parent.obj()
                 owned = [
                     child.obj()
                     for child in contents.members
                     if self._owners.get((child, relationship), owner) is owner and not child.deleted
                 ]
-                children.repair_order(owned)
+                repair_order(owned)
 
     # Reading the objects
 

@@ -89,14 +89,12 @@ class SavedRows:
             A function that undoes this call.
         """
         earlier = {state: self._copies.get(state) for state in states}
-        by_mapper: dict[Mapper[Any], list[State]] = defaultdict(list)
         for state in states:
             self._copies[state] = _Copy(session.get_nested_transaction())
-            by_mapper[state.mapper].append(state)
         for state in (*states, *others):
             for table in _tables_of(state.mapper):
                 self._needs[table, state.identity].add(state)
-        for mapper, instances in by_mapper.items():
+        for mapper, instances in _by_mapper(states).items():
             connection = _connection_for(session, mapper)
             for table in _tables_of(mapper):
                 rows = list(_read_objects(connection, table, instances))
@@ -164,25 +162,51 @@ class SavedRows:
                 self._save_dependents(connection, None, found)
 
 
-def is_referenced(session: Session, head: State) -> bool:
-    """Return whether a row that would survive refers to an object, or to one in its cascade."""
-    cascade = [state for _, _, state, _ in head.mapper.cascade_iterator("delete", head)]
-    for state in (head, *cascade):
-        for table in _tables_of(state.mapper) if state.persistent else ():
-            for constraint, effect in _references_to(table, state.mapper):
-                if effect is _Effect.FAILS and _has_referrer(session, state, constraint):
-                    return True
+def is_referenced(session: Session, states: Sequence[State]) -> bool:
+    """Return whether deleting these objects would fail, because another row refers to one."""
+    stored = [state for state in states if state.persistent]
+    own_rows = {(table, state.identity) for state in stored for table in _tables_of(state.mapper)}
+    for mapper, instances in _by_mapper(stored).items():
+        for table in _tables_of(mapper):
+            for constraint, effect in _references_to(table, mapper):
+                if effect is _Effect.FAILS:
+                    keys = _referring_keys(session, instances, constraint, len(own_rows) + 1)
+                    if any((constraint.table, key) not in own_rows for key in keys):
+                        return True
     return False
 
 
-def _has_referrer(session: Session, state: State, constraint: sa.ForeignKeyConstraint) -> bool:
-    referred = constraint.referred_table
+def _referring_keys(
+    session: Session, states: Sequence[State], constraint: sa.ForeignKeyConstraint, limit: int
+) -> Iterator[_Key]:
+    mapper = states[0].mapper
     referrers = constraint.table.alias()
-    query = sa.select(sa.literal(1)).where(
-        sa.tuple_(*_key_columns(referred, state.mapper)).in_([state.identity]),
-        *(referrers.c[key.parent.key] == key.column for key in constraint.elements),
+    query = sa.select(*(list(referrers.primary_key) or [sa.literal(1)])).where(
+        *(referrers.c[key.parent.key] == key.column for key in constraint.elements)
     )
-    return _connection_for(session, state.mapper).scalar(query.limit(1)) is not None
+    columns = _key_columns(constraint.referred_table, mapper)
+    for matches in _in_batches(columns, [cast("_Key", state.identity) for state in states]):
+        rows = _connection_for(session, mapper).execute(query.where(matches).limit(limit)).all()
+        yield from map(tuple, rows)
+
+
+def _by_mapper(states: Iterable[State]) -> dict[Mapper[Any], list[State]]:
+    groups: dict[Mapper[Any], list[State]] = defaultdict(list)
+    for state in states:
+        groups[state.mapper].append(state)
+    return groups
+
+
+def _in_batches(
+    columns: Sequence[sa.ColumnElement[Any]], keys: Sequence[_Key]
+) -> Iterator[sa.ColumnElement[bool]]:
+    """Yield conditions that together select the rows with these keys."""
+    for start in range(0, len(keys), MAX_KEYS):
+        batch = keys[start : start + MAX_KEYS]
+        if len(columns) == 1:
+            yield columns[0].in_([key[0] for key in batch])
+        else:
+            yield sa.tuple_(*columns).in_(batch)
 
 
 def _connection_for(session: Session, mapper: Mapper[Any]) -> sa.Connection:
@@ -298,13 +322,8 @@ def _read(
     query = sa.select(*(expression.label(None) for expression in selected)).with_for_update()
     start = len(table.primary_key)
     end = start + len(columns)
-    wanted = list(keys)
     rows = []
-    for first in range(0, len(wanted), MAX_KEYS):
-        batch = wanted[first : first + MAX_KEYS]
-        matches = (
-            by[0].in_([key[0] for key in batch]) if len(by) == 1 else sa.tuple_(*by).in_(batch)
-        )
+    for matches in _in_batches(by, list(keys)):
         for result in connection.execute(query.where(matches)):
             values = dict(zip(columns, result[start:end], strict=True))
             for column, has_value in zip(json_columns, result[end:], strict=True):

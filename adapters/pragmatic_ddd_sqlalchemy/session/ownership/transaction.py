@@ -8,10 +8,14 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, ORMExecuteState, Session, attributes
 from sqlalchemy.orm.attributes import instance_state
-from sqlalchemy.orm.collections import collection_adapter
 
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd_sqlalchemy.session.children import Relationship, child_lists, parent_links
+from pragmatic_ddd_sqlalchemy.session.children import (
+    Relationship,
+    child_lists,
+    loaded_members,
+    parent_links,
+)
 from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
     Claim,
     Decision,
@@ -20,7 +24,6 @@ from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
 )
 from pragmatic_ddd_sqlalchemy.session.ownership.deletions import Deletions
 from pragmatic_ddd_sqlalchemy.session.ownership.repair import Repair
-from pragmatic_ddd_sqlalchemy.session.ownership.saved_rows import is_referenced
 from pragmatic_ddd_sqlalchemy.session.savepoints import ChildList, FrameStack, State
 
 
@@ -46,6 +49,7 @@ class Ownership:
     _removed: dict[State, AggregateRoot] = attrs.field(factory=dict)
     _to_delete: dict[State, None] = attrs.field(factory=dict)  # an ordered set
     _added_again: dict[State, object] = attrs.field(factory=dict)
+    _leaving: dict[Link, State] = attrs.field(factory=dict)
     _repairs: list[Repair] = attrs.field(factory=list)
 
     @deletions.default
@@ -163,6 +167,7 @@ class Ownership:
         if not self._is_autoflush:
             for child in self.deletions.postponed.values():
                 attributes.flag_dirty(child)
+        self._finish_removals()
         postponed_count = len(self.deletions.postponed)
         self._take_back_added(flush)
         # A lazy load may read the removed aggregate itself.
@@ -179,7 +184,10 @@ class Ownership:
         """Repair the changes that a flush is about to write, and return the moved children."""
         repair = Repair(self.session, self.stack.top, self._claims, self.deletions, self._covers)
         self._repairs.append(repair)
-        repair.run(list(self.deletions.expunged.values()))
+        orphans = [
+            child for (state, _), child in self.deletions.postponed.items() if state.modified
+        ]
+        repair.run([*orphans, *self.deletions.expunged.values()])
         self.deletions.expunged.clear()
         return repair.moved
 
@@ -213,6 +221,7 @@ class Ownership:
         self.deletions.roll_back_savepoint()
         self._added_again.clear()
         self._to_delete.clear()
+        self._leaving.clear()
         for state in map(instance_state, self.session.identity_map.values()):
             for link in parent_links(state.mapper):
                 state.parents.pop(id(link.relationship), None)
@@ -250,7 +259,7 @@ class Ownership:
         referenced = []
         self._to_delete.clear()
         for state in filter(self._removed.__contains__, states):
-            if state.persistent and is_referenced(self.session, state):
+            if state.persistent and self.deletions.would_fail(state):
                 referenced.append(state)
             else:
                 self.finish_removal(self._removed[state])
@@ -265,12 +274,22 @@ class Ownership:
         for repair in repairs:
             for child, relationship in repair.marked:
                 child.parents.pop(id(relationship), None)
-            # list.remove() reports the removal, compares the items, and only then removes one. If
-            # a comparison has loaded an attribute, this flush has seen the list too early.
-            for parent, relationship in repair.interrupted:
-                children = parent.dict.get(relationship.key)
-                if parent.persistent and isinstance(children, list):
-                    collection_adapter(children).fire_pre_remove_event()  # type: ignore[no-untyped-call]  # in SQLAlchemy
+            self._leaving = repair.leaving or self._leaving
+
+    def _finish_removals(self) -> None:
+        """Find the children that have left their list after a flush has seen them in it.
+
+        ``list.remove`` reports the removal, compares the items, and only then removes one. A
+        comparison can load an attribute, and so flush.
+        """
+        for (child, relationship), parent in list(self._leaving.items()):
+            members = loaded_members(parent, relationship)
+            if relationship.key not in parent.dict or not child.persistent:
+                del self._leaving[child, relationship]
+            elif child not in map(instance_state, members):
+                del self._leaving[child, relationship]
+                self.deletions.postponed[child, relationship] = child.obj()
+                attributes.flag_dirty(child.obj())
 
     def _covers(self, relationship: Relationship) -> bool:
         return self.covers_class(relationship.parent.class_)

@@ -117,6 +117,32 @@ def _shut_down(shop: Shop) -> "object":
     shop.eager.shutdown()
 
 
+def test_a_removed_aggregate_is_not_found_until_it_is_added_again(shop: Shop) -> None:
+    shop.place()
+
+    with shop.work() as work:
+        order = work.get(Order, "o1")
+        work.remove(order)
+        with pytest.raises(AggregateNotFoundError):
+            work.get(Order, "o1")
+        work.add(order)
+        assert work.get(Order, "o1") is order
+        work.commit()
+
+    assert shop.orders.exists_by_id("o1")
+
+
+def test_a_new_aggregate_can_take_the_id_of_a_removed_one(shop: Shop) -> None:
+    shop.place()
+
+    with shop.work() as work:
+        work.remove(work.get(Order, "o1"))
+        work.add(Order(id="o1", paid=True))
+        work.commit()
+
+    assert shop.orders.find_by_id("o1").paid
+
+
 def test_a_new_aggregate_is_saved_and_its_events_are_sent(shop: Shop) -> None:
     order = Order(id="o1")
     order.place()
