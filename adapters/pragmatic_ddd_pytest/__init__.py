@@ -14,6 +14,7 @@ if importlib.util.find_spec("pytest") is not None:
     from pragmatic_ddd_pytest.plugin import (
         outbox_tester,
         pytest_fixture_setup,
+        pytest_runtest_call,
         pytest_runtest_teardown,
     )
 
@@ -24,4 +25,9 @@ if typing.TYPE_CHECKING:
 else:
     __getattr__ = lazy_imports.load
 
-__all__ = ["outbox_tester", "pytest_fixture_setup", "pytest_runtest_teardown"]
+__all__ = [
+    "outbox_tester",
+    "pytest_fixture_setup",
+    "pytest_runtest_call",
+    "pytest_runtest_teardown",
+]

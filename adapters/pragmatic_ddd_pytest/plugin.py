@@ -27,16 +27,31 @@ class _Testers:
         self.restarts = contextlib.ExitStack()
         self._by_app: dict[int, Any] = {}
 
-    def __call__(self, app: object, *, engine: object = None, connection: object = None) -> object:
+    def __call__(
+        self,
+        app: object,
+        *,
+        engine: object = None,
+        connection: object = None,
+        check_stored: object = False,
+    ) -> object:
         earlier = self._by_app.get(id(app))
         if earlier is not None and earlier._is_active:  # noqa: SLF001
             raise RuntimeError("this application already has a tester: call outbox_tester once")
-        tester = load("OutboxTester")(app, engine=engine, connection=connection)
+        tester = load("OutboxTester")(
+            app, engine=engine, connection=connection, check_stored=check_stored
+        )
         self._by_app[id(app)] = tester
         self.cleanups.callback(tester._cleanup.close)  # noqa: SLF001
         self.restarts.callback(tester.close)
         tester._early_rows.note_since(self.test_started_at)  # noqa: SLF001
         return tester
+
+    def report_stored_values(self) -> None:
+        """Raise ``AssertionError`` if ``check_stored`` has found a difference."""
+        __tracebackhide__ = True
+        for tester in self._by_app.values():
+            tester._stored_values.report()  # noqa: SLF001
 
 
 @pytest.fixture
@@ -59,6 +74,19 @@ def pytest_fixture_setup(request: "pytest.FixtureRequest") -> Generator[None, An
     # Not isinstance, which would evaluate another fixture's lazy proxy.
     if outcome.excinfo is None and type(testers := outcome.get_result()) is _Testers:
         testers.test_started_at = getattr(request.node, _STARTED_AT, testers.test_started_at)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
+    """Report what ``check_stored`` has found as the test's failure, not as a teardown error."""
+    __tracebackhide__ = True
+    outcome = yield
+    testers = (getattr(item, "funcargs", None) or {}).get("outbox_tester")
+    if outcome.excinfo is None and isinstance(testers, _Testers):
+        try:
+            testers.report_stored_values()
+        except AssertionError as error:
+            outcome.force_exception(error)
 
 
 @pytest.hookimpl(hookwrapper=True)  # not wrapper=, because every version of pytest loads the plugin

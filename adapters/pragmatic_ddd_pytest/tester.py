@@ -50,6 +50,7 @@ from pragmatic_ddd_pytest.lifecycle import (
 from pragmatic_ddd_pytest.read_models import OrderCheck
 from pragmatic_ddd_pytest.rows import RecordedRows
 from pragmatic_ddd_pytest.sequences import RedirectedSequences
+from pragmatic_ddd_pytest.stored_values import StoredValueCheck
 from pragmatic_ddd_pytest.waiting import DeliveringEventWaiter
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
 from pragmatic_ddd_sqlalchemy.event_loops import call_on, can_await, running_loop
@@ -76,6 +77,8 @@ class OutboxTester:
         engine: The test suite's own engine. The application, its handlers and all sessions of its
             engine then use this one.
         connection: A connection in a transaction, of any engine; see ``join``.
+        check_stored: Read the aggregates back at each commit. If a field would be loaded with
+            another value, the test fails when it ends, or ``close`` raises ``AssertionError``.
 
     Attributes:
         broadcasts: What ``app.messenger`` has sent, each with its ``topic`` and ``envelope``.
@@ -93,8 +96,10 @@ class OutboxTester:
         *,
         engine: sa.Engine | AsyncEngine | None = None,
         connection: sa.Connection | AsyncConnection | None = None,
+        check_stored: bool = False,
     ) -> None:
         check_type("app", app, Application)
+        check_type("check_stored", check_stored, bool)
         own = app._lifecycle  # noqa: SLF001
         if isinstance(own, ManualLifecycle) and own.rows.connection is not None:
             raise RuntimeError(
@@ -132,8 +137,11 @@ class OutboxTester:
         self._restart.callback(restart, own)
         self._messenger = InMemoryBroadcastMessenger()
         self.broadcasts = self._messenger.sent
+        self._stored_values = StoredValueCheck()
         try:
             self._take_over(engine or app.engine)
+            if check_stored:
+                self._cleanup.enter_context(self._stored_values.checking())
             if connection is not None:
                 self.join(connection)
         except BaseException:

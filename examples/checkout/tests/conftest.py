@@ -39,8 +39,8 @@ def app(database_url: str, migrations: Config) -> Application[AsyncEngine]:  # n
 def outbox(
     app: Application[AsyncEngine], outbox_tester: Callable[..., OutboxTester]
 ) -> OutboxTester:
-    """Keep events in the outbox until the test calls ``deliver()``."""
-    return outbox_tester(app)
+    """Keep events in the outbox until the test calls ``deliver()``, and check the mappings."""
+    return outbox_tester(app, check_stored=True)
 
 
 @pytest.fixture
