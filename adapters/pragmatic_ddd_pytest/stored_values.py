@@ -23,6 +23,7 @@ from pragmatic_ddd_sqlalchemy.session.children import parent_links
 from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.fingerprints import Comparison, compare, fingerprint
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.unmapped_fields import installed_attributes
 
 _CHECK_STORED = "pragmatic_ddd.check_stored"  # a key in Column.info
 _COLUMN_FIX = (
@@ -156,13 +157,15 @@ def _fields_with_fixes(instance: object) -> dict[str, str]:
     """Return the attributes to compare, each with the advice for a difference."""
     state = instance_state(instance)
     fixes = {}
+    cls: type = type(instance)
+    exempt = installed_attributes(cls).union(_NEED_NO_COLUMN)
     for name in state.dict:
         if name in state.mapper.column_attrs:
             column = state.mapper.column_attrs[name].columns[0]
             if isinstance(column, sa.Column) and column.info.get(_CHECK_STORED, True):
                 fixes[name] = _COLUMN_FIX
-        elif name not in _NEED_NO_COLUMN and is_unmapped(type(instance), name):
-            fixes[name] = UnmappedField(type(instance), name).fix
+        elif name not in exempt and is_unmapped(cls, name):
+            fixes[name] = UnmappedField(cls, name).fix
     return fixes
 
 

@@ -13,10 +13,20 @@ import numbers
 import pickle
 import types
 import uuid
+import weakref
 
 from pragmatic_ddd.domain.tracking import state_of
 
 IMMUTABLE = (str, bytes, dt.date, dt.time, dt.timedelta, uuid.UUID, enum.Enum, numbers.Number)
+
+_NEVER_PARTS = (*IMMUTABLE, tuple, frozenset, dt.tzinfo, types.BuiltinFunctionType)
+_WEAK = (
+    weakref.WeakKeyDictionary,
+    weakref.WeakValueDictionary,
+    weakref.WeakSet,
+    weakref.ReferenceType,
+    *weakref.ProxyTypes,
+)
 
 
 class Comparison(enum.Enum):
@@ -28,10 +38,34 @@ class Comparison(enum.Enum):
 
 
 class _LocalPickler(pickle.Pickler):
-    """Also accepts lambdas and local classes, which cannot be imported by name."""
+    """Also accepts lambdas, local classes, and the weak references of SQLAlchemy's ``Mutable``."""
 
     def persistent_id(self, obj: object) -> int | None:
+        if type(obj) in _WEAK:
+            return 0
         return id(obj) if isinstance(obj, type | types.FunctionType) else None
+
+
+class _PartFinder(_LocalPickler):
+    """Collects the objects that a pickle consists of, except for immutable ones."""
+
+    def __init__(self) -> None:
+        super().__init__(io.BytesIO())
+        self.parts: dict[int, object] = {}
+
+    def persistent_id(self, obj: object) -> int | None:
+        reference = super().persistent_id(obj)
+        if reference is None and not (obj is None or isinstance(obj, _NEVER_PARTS)):
+            self.parts[id(obj)] = obj
+        return reference
+
+
+def parts_of(value: object) -> dict[int, object]:
+    """Return a value and the mutable objects in it, by their ``id()``."""
+    finder = _PartFinder()
+    with contextlib.suppress(Exception):  # pickling runs the code of the value's class
+        finder.dump(value)
+    return finder.parts
 
 
 def fingerprint(value: object) -> bytes | None:

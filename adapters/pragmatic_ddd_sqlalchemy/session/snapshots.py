@@ -18,6 +18,7 @@ from sqlalchemy.orm import (
     ColumnProperty,
     CompositeProperty,
     Mapper,
+    QueryContext,
     attributes,
     class_mapper,
 )
@@ -39,6 +40,12 @@ from pragmatic_ddd_sqlalchemy.session.fingerprints import (
 )
 from pragmatic_ddd_sqlalchemy.session.ownership.transaction import restore_row
 from pragmatic_ddd_sqlalchemy.session.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.shared_objects import (
+    NOT_LOADED,
+    load_again,
+    may_share,
+    own_copy,
+)
 from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
 _SNAPSHOTS = "pragmatic_ddd.snapshots"  # keys in InstanceState.info
@@ -64,6 +71,8 @@ class MutableAttributes:
         self.copy_composites(state)
         unknown = []
         for name, comparison in self._differences(state):
+            if may_share(state, name) and not self._differs_from_row(state, name):
+                continue
             if comparison is Comparison.CHANGED:
                 attributes.flag_modified(state.obj(), name)
             else:
@@ -112,11 +121,29 @@ class MutableAttributes:
             listeners["before_insert"] = self._before_write
             listeners["before_update"] = self._before_write
             sa.event.listen(mapper, "refresh", self._before_refresh, raw=True, insert=True)
+        # These run before the listeners of Mutable types, whose copies are shallow.
+        sa.event.listen(mapper, "refresh_flush", self._copy_values, raw=True, insert=True)
+        sa.event.listen(mapper, "refresh", self._copy_updated_values, raw=True, insert=True)
         for event_name, listener in listeners.items():
             sa.event.listen(mapper, event_name, listener, raw=True)
         for composite in self.composites:
             on_assignment = functools.partial(_remember_composite, composite)
             sa.event.listen(getattr(mapper.class_, composite), "set", on_assignment, raw=True)
+
+    def _differs_from_row(self, state: State, name: str) -> bool:
+        """Compare a value with a newly loaded one, in which any shared object looks the same."""
+        current = fingerprint(state.dict[name])
+        if current is None:
+            return True
+        stored = load_again(state, name)
+        if stored is NOT_LOADED:
+            if state.persistent:
+                attributes.flag_dirty(state.obj())  # the next flush can load it
+            return False
+        if compare(state.dict[name], fingerprint(stored)) is not Comparison.SAME:
+            return True
+        self._remember(state, names=[name])
+        return False
 
     def _differences(self, state: State) -> Iterator[tuple[str, Comparison]]:
         if state.key is None:  # its INSERT writes the final values
@@ -149,7 +176,7 @@ class MutableAttributes:
         self, state: State, _context: object = None, names: Collection[str] | None = None
     ) -> None:
         values = state.dict
-        snapshots = state.info.setdefault(_SNAPSHOTS, {})
+        snapshots = snapshots_of(state)
         for name in self.columns:
             if names is None or name in names:
                 value = values.get(name)
@@ -158,6 +185,19 @@ class MutableAttributes:
             # SQLAlchemy has rebuilt the composite under the same condition.
             if not names or composite in names or any(name in names for name in columns):
                 _remember_composite(composite, state, values.get(composite))
+
+    def _copy_values(self, state: State, _: object, names: Collection[str] | None) -> None:
+        """A flush assigns one default object to all instances."""
+        for name in self.columns:
+            if name in (names or ()) and _is_mutable(state.dict.get(name)):
+                state.dict[name] = own_copy(state, name)
+
+    def _copy_updated_values(
+        self, state: State, context: object, names: Collection[str] | None
+    ) -> None:
+        """An ORM UPDATE assigns one value to all matched instances. It has no query context."""
+        if context is None:
+            self._copy_values(state, context, names)
 
     def _before_refresh(self, state: State, _: object, names: Collection[str] | None) -> None:
         if names is not None and not names:  # an eager query has met the object again
@@ -230,6 +270,7 @@ class _AggregateMappers:
         if mapper not in self.inspected:
             self.inspected.add(mapper)
             sa.event.listen(mapper, "before_update", restore_row, raw=True)
+            sa.event.listen(mapper, "load", _note_streaming, raw=True)
             if mutable := _find_mutable_attributes(mapper):
                 mutable.listen(mapper)
         for relationship in filter(holds_children, declared_relationships(mapper)):
@@ -257,7 +298,30 @@ def mutable_attributes(cls: type) -> MutableAttributes | None:
 
 def copy_snapshots(source: State, target: State) -> None:
     """Give an object the snapshots of the one whose values it has received without a query."""
-    target.info[_SNAPSHOTS] = dict(source.info.get(_SNAPSHOTS, {}))
+    snapshots = snapshots_of(target)
+    copied = dict(snapshots_of(source))
+    snapshots.clear()
+    snapshots.update(copied)
+
+
+def snapshots_of(state: State) -> dict[str, Any]:
+    """Return an object's snapshots by attribute. It keeps this dictionary for its lifetime."""
+    snapshots: dict[str, Any] = state.info.setdefault(_SNAPSHOTS, {})
+    return snapshots
+
+
+def may_have_changed_in_place(state: State) -> bool:
+    """Return whether an object has a change that SQLAlchemy does not know, or may have one."""
+    cls: type = state.class_
+    mutable = mutable_attributes(cls)
+    return mutable is not None and bool(mutable.differing_columns(state))
+
+
+def _note_streaming(state: State, context: QueryContext | None) -> None:
+    if getattr(context, "yield_per", None):  # merge() passes no context
+        work = getattr(state.session, "outbox_work", None)
+        if work is not None:
+            work.mutations.start_streaming()
 
 
 def _find_mutable_attributes(mapper: Mapper[Any]) -> MutableAttributes | None:
@@ -278,12 +342,15 @@ def _is_mutable_column(column: object) -> bool:
 
 
 def _loads_mutable_values(column_type: sa.types.TypeEngine[Any]) -> bool:
+    variants: Mapping[str, Any] = column_type._variant_mapping  # noqa: SLF001  # no public name
+    if any(map(_loads_mutable_values, variants.values())):
+        return True
     if isinstance(column_type, _IMMUTABLE_COLUMN_TYPES):
         return False
     if isinstance(column_type, sa.TypeDecorator):
         converts = any(
             getattr(type(column_type), method) is not getattr(sa.TypeDecorator, method)
-            for method in ("process_result_value", "result_processor")
+            for method in ("process_result_value", "result_processor", "load_dialect_impl")
         )
         return converts or _loads_mutable_values(column_type.impl_instance)
     # MySQL's SET and a user's subclass of String inherit a python_type that they do not load.
@@ -311,7 +378,7 @@ def _is_assigned(state: State, name: str) -> bool:
 
 
 def _remember_composite(composite: str, state: State, value: object, *_: object) -> None:
-    state.info.setdefault(_SNAPSHOTS, {})[composite] = list(map(fingerprint, _fields_of(value)))
+    snapshots_of(state)[composite] = list(map(fingerprint, _fields_of(value)))
 
 
 def _fields_of(value: object) -> Sequence[object]:

@@ -8,8 +8,10 @@ import ast
 import functools
 import inspect
 import re
+import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 import sqlalchemy as sa
@@ -96,14 +98,30 @@ def find_unmapped(roots: Iterable[Mapper[Any]]) -> list[UnmappedField]:
 
 
 def _unmapped_names(mapper: Mapper[Any]) -> set[str]:
-    return unmapped_attributes(mapper.class_) - {name for name, _, _ in _future_backrefs(mapper)}
+    cls: type = mapper.class_
+    names = unmapped_attributes(cls) - installed_attributes(cls)
+    return names - {name for name, _, _ in _future_backrefs(mapper)}
 
 
-def unmapped_attributes(cls: type) -> set[str]:
+@functools.lru_cache(maxsize=1000)
+def installed_attributes(cls: type) -> frozenset[str]:
+    """Return the unmapped attributes of the base classes that come from installed packages."""
+    bases = [base for base in cls.__mro__ if _is_from_other_package(base, cls)]
+    return frozenset(unmapped_attributes(cls, bases))
+
+
+def _is_from_other_package(base: type, cls: type) -> bool:
+    """Return whether a base class is installed, and not with the application's own classes."""
+    path = Path(getattr(sys.modules.get(base.__module__), "__file__", None) or "")
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+    return is_installed and base.__module__.partition(".")[0] != cls.__module__.partition(".")[0]
+
+
+def unmapped_attributes(cls: type, owners: Iterable[type] | None = None) -> set[str]:
     """Return what the user's code declares or assigns, and is neither mapped nor transient."""
     names: set[str] = set()
     rebuilt: set[str] = set()
-    for owner in cls.__mro__:
+    for owner in cls.__mro__ if owners is None else owners:
         if owner.__module__.partition(".")[0] in _LIBRARIES:
             continue
         names.update(_declared_fields(owner))

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import attrs
-from sqlalchemy import Column, Connection, event, select, update
+from sqlalchemy import Column, Connection, Select, event, select, update
 from sqlalchemy.orm import (
     ColumnProperty,
     LoaderCallableStatus,
@@ -206,13 +206,10 @@ def _check_snapshot_is_current(connection: Connection, work: SessionWork, state:
     """
     loaded = work.versions_to_update[state]
     is_locked = work.stack is not None and work.stack.write_of(state) is not None
-    column = state.mapper.version_id_col
     may_differ = transactions_of(connection.dialect).locks_beyond_snapshot
-    if not may_differ or is_locked or loaded is None or column is None:
+    if not may_differ or is_locked or loaded is None or (query := _version_query(state)) is None:
         return
-    key = zip(state.mapper.primary_key, state.identity or (), strict=True)
-    query = select(column).select_from(state.mapper.persist_selectable)
-    visible = connection.scalar(query.where(*(part == value for part, value in key)))
+    visible = connection.scalar(query)
     if visible != loaded:
         raise StaleDataError(
             f"{state.class_.__name__} {state.identity} was loaded with version {loaded}, but this "
@@ -232,10 +229,35 @@ def _after_update(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
             work.written(state, _write(connection, version, aggregate))
 
 
-def _before_delete(_mapper: AnyMapper, _: Connection, aggregate: AggregateRoot) -> None:
-    work = _work_of(attributes.instance_state(aggregate))
+def _before_delete(_mapper: AnyMapper, connection: Connection, aggregate: AggregateRoot) -> None:
+    state: State = attributes.instance_state(aggregate)
+    work = _work_of(state)
     if work is not None and work.stack is not None:
         work.attachment.writer.note_removal(work.stack, aggregate)
+        if not connection.dialect.supports_sane_multi_rowcount:
+            _check_version_to_delete(connection, state)
+
+
+def _check_version_to_delete(connection: Connection, state: State) -> None:
+    """With asyncpg, SQLAlchemy ignores a conflict if a flush deletes several rows of a table."""
+    query = _version_query(state)
+    loaded = _committed_version(state.mapper, state)
+    if query is None or loaded is None:
+        return
+    if connection.scalar(query.with_for_update()) != loaded:
+        raise StaleDataError(
+            f"{state.class_.__name__} {state.identity} no longer has version {loaded}, so it was "
+            "not deleted: roll back and retry"
+        )
+
+
+def _version_query(state: State) -> Select[Any] | None:
+    mapper = state.mapper
+    if mapper.version_id_col is None:
+        return None
+    key = zip(mapper.primary_key, state.identity or (), strict=True)
+    query = select(mapper.version_id_col).select_from(mapper.persist_selectable)
+    return query.where(*(part == value for part, value in key))
 
 
 def _after_delete(mapper: AnyMapper, connection: Connection, aggregate: AggregateRoot) -> None:

@@ -176,6 +176,16 @@ def test_a_child_that_is_imported_after_the_start_is_reported_with_the_first_eve
     assert names_in(caplog.messages) == ["Hotel.stars", "Room.beds"]
 
 
+def test_an_installed_base_class_is_not_reported(base, reported):
+    class Order(base, Versioned, AggregateRoot, pytest.MonkeyPatch, name="unmapped.installed"):
+        __tablename__ = "orders"
+
+        def remember(self):
+            self.note = ""
+
+    assert reported(base.metadata) == ["Order.note"]
+
+
 def test_a_private_field_is_declared_transient_as_the_class_spells_it(base, reported):
     class Hotel(base, Versioned, AggregateRoot):
         __tablename__ = "hotels"

@@ -1,8 +1,8 @@
 """Makes the rows of an aggregate follow its objects.
 
 The rule: a commit stores exactly what the objects showed just before it, or it raises and stores
-nothing. SQLAlchemy alone does not keep it, because it decides the fate of a child from the last
-event that the child saw. Here, the lists of the surviving parents decide::
+nothing. SQLAlchemy alone does not keep it, because it keeps or deletes a child according to the
+last event that the child saw. Here, the lists of the surviving parents decide::
 
     claims.py        which parents have listed a child; the commit leaves it with one, or raises
     repair.py        each flush keeps the children that a surviving parent lists, and no others

@@ -11,7 +11,7 @@ from sqlalchemy.orm.collections import collection_adapter
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.session.children import Relationship, loaded_members
-from pragmatic_ddd_sqlalchemy.session.savepoints import ChildList, State
+from pragmatic_ddd_sqlalchemy.session.savepoints import ListOfParent, State
 from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
 Link = tuple[State, Relationship]  # a child, and the relationship through which parents hold it
@@ -24,15 +24,23 @@ class Claim:
     Attributes:
         origin: The parent under which the child was stored, if that was loaded.
         parents: That parent and those that have received the child, in the order of receipt.
+        had_no_parent: Whether the child was stored without a parent in this relationship.
+        was_received: Whether any parent has received the child.
+        caused_deletion: Whether the child was deleted because it lost this parent.
     """
 
     origin: object
     parents: list[object]
+    had_no_parent: bool = False
+    was_received: bool = False
+    caused_deletion: bool = False
 
     def receive(self, parent: object) -> None:
         """Record that a parent is the latest to receive the child."""
         earlier = [known for known in self.parents if known is not parent]
         self.parents = [*earlier, parent]
+        self.was_received = True
+        self.caused_deletion = False
 
 
 @attrs.frozen(eq=False)
@@ -46,9 +54,9 @@ class Decision:
 
     session: Session
     claims: dict[Link, Claim]
-    _members: dict[ChildList, Collection[State]] = attrs.field(factory=dict)
+    _members: dict[ListOfParent, Collection[State]] = attrs.field(factory=dict)
 
-    def leave_one_parent(self, lists: Iterable[ChildList]) -> bool:
+    def leave_one_parent(self, lists: Iterable[ListOfParent]) -> bool:
         """Remove each child of these lists from its former parent. Return whether any had one.
 
         Raises:
@@ -62,8 +70,8 @@ class Decision:
         for (child, relationship), (former, owner) in moves.items():
             _remove(former, relationship, child.obj())
             warn_once(
-                f"{_path(former, relationship)} has lost a {child.class_.__name__} that it "
-                f"still listed, because {_path(owner, relationship)} has received it",
+                f"one {child.class_.__name__} has moved from {_path(former, relationship)} to "
+                f"{_path(owner, relationship)}, although it was still in the first list",
                 "to move a child, remove it and then append it; to copy it, create a new one",
             )
         return bool(moves)
@@ -117,7 +125,7 @@ def shallow_copy_error(instance: object) -> UnitOfWorkError:
     """Return the error for an object for which ``is_shallow_copy`` is true."""
     name = type(instance).__name__
     return UnitOfWorkError(
-        f"a {name} from copy.copy() cannot be stored: change the original, or create a new one "
+        f"a copy.copy() of {name} cannot be stored: change the original, or create a new one "
         f"with {name}(...)"
     )
 

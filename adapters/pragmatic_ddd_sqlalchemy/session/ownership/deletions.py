@@ -1,23 +1,34 @@
-"""The deletions of a transaction, which the program can take back until it commits.
+"""The deletions of a transaction, which the program can cancel until it commits.
 
 A query must not see a removed child or aggregate, so the flush before it deletes the rows. The
 program may add the object again afterwards. Such a flush therefore reads the rows first, and a
 later one inserts them again.
 """
 
+import copy
 import functools
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.orm import Mapper, Session, UOWTransaction, attributes
+from sqlalchemy.orm import Mapper, PassiveFlag, Session, UOWTransaction, attributes
 from sqlalchemy.orm.attributes import instance_state
 
-from pragmatic_ddd_sqlalchemy.session.children import child_lists, loaded_members, parent_links
+from pragmatic_ddd_sqlalchemy.session.children import (
+    Relationship,
+    child_lists,
+    copy_key,
+    loaded_members,
+    parent_links,
+)
 from pragmatic_ddd_sqlalchemy.session.ownership.claims import Link
 from pragmatic_ddd_sqlalchemy.session.ownership.saved_rows import SavedRows, is_referenced
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
+
+_Parents = Mapping[Relationship, object]
+
+_ALWAYS_LOAD = PassiveFlag.PASSIVE_OFF | PassiveFlag.NO_RAISE
 
 
 @attrs.define(eq=False)
@@ -28,6 +39,8 @@ class Deletions:
         session: The session.
         stack: The state of its transaction.
         explicit: What the program has deleted itself. A stale list does not keep it.
+        orphans: What the running flush deletes for lack of a parent. As in SQLAlchemy, it is not
+            in ``Session.deleted``.
         expunged: Stored children that have left the session only because their new parent has.
         postponed: The orphans that other rows still refer to.
         may_postpone: Whether the running flush precedes a query.
@@ -37,10 +50,11 @@ class Deletions:
     session: Session
     stack: FrameStack
     explicit: set[State] = attrs.field(factory=set)
+    orphans: dict[State, object] = attrs.field(factory=dict)
     expunged: dict[State, object] = attrs.field(factory=dict)
     postponed: dict[Link, object] = attrs.field(factory=dict)
     may_postpone: bool = False
-    restoring: dict[State, Sequence[State]] = attrs.field(factory=dict)
+    restoring: dict[State, _Parents] = attrs.field(factory=dict)
     _by_lists: set[State] = attrs.field(factory=set)
     _followers: dict[State, list[object]] = attrs.field(factory=dict)
     _rows: SavedRows = attrs.field(factory=SavedRows)
@@ -53,9 +67,17 @@ class Deletions:
 
     def delete_orphan(self, child: object) -> dict[State, object]:
         """Delete a child that has no parent, and return its descendants."""
-        Session.delete(self.session, child)  # a subclass may turn deletions into updates
+        if instance_state(child).detached:
+            Session.add(self.session, child)
+        for state in _with_cascade(instance_state(child)):
+            if state.persistent:
+                self.orphans[state] = state.obj()
         self._by_lists.add(instance_state(child))
         return self._note_cascade(child)
+
+    def marked(self) -> dict[State, object]:
+        """Return the objects that the next flush deletes."""
+        return {instance_state(deleted): deleted for deleted in self.session.deleted} | self.orphans
 
     def postpone(self, link: Link) -> bool:
         """Keep an orphan through a query if deleting it would fail; the program may move it."""
@@ -81,23 +103,24 @@ class Deletions:
         """Return whether a flush has deleted an object, and has saved its rows."""
         return state.deleted and state.session is self.session and state in self._rows
 
-    def take_back(self, instance: object, parents: Sequence[State] = ()) -> None:
+    def restore(self, instance: object, parents: _Parents | None = None) -> None:
         """Keep an object, with what was deleted only because of it, except for its children."""
         state = instance_state(instance)
         followers = self._followers.pop(state, [])
         if state.deleted:
             self.stack.top.undo.append(functools.partial(self._follow_again, state, followers))
         self.explicit.discard(state)
+        self.orphans.pop(state, None)
         if self.can_restore(state):
-            self._undelete(state, parents)
+            self._undelete(state, parents or {})
         elif not state.deleted:
             Session.add(self.session, instance)
         for follower in followers:
-            self.take_back(follower)
+            self.restore(follower)
 
-    def prepare_flush(self, is_covered: Callable[[State], bool], *, is_final: bool) -> None:
+    def prepare_flush(self, flush: UOWTransaction, is_covered: Callable[[State], bool]) -> None:
         """Save what the flush deletes, and delete now what would block one of its writes."""
-        deleted = set(map(instance_state, self.session.deleted))
+        deleted = self.marked()
         if not deleted:
             return
         followers = {
@@ -107,21 +130,25 @@ class Deletions:
         }
         covered = [state for state in deleted if is_covered(state) or state in followers]
         for replaced, replacement in self._replacements(covered):
-            if replacement.key is None and _new_key(replacement) == replaced.key:
+            has_same_rows = set(replacement.mapper.tables) == set(replaced.mapper.tables)
+            if replacement.key is None and has_same_rows and _new_key(replacement) == replaced.key:
                 _reset_omitted_columns(replacement)  # SQLAlchemy updates the row instead
-            elif replaced.persistent:
+            elif replaced.persistent and not self.would_fail(replaced):
                 self._delete_now(replaced)
-        if not is_final:
+        if not self.stack.is_touched:  # nothing can be added again after the commit's own flush
             self._save([state for state in covered if state.persistent], others=deleted)
+        for state in self.orphans:
+            flush.register_object(state, isdelete=True)
 
     def restore_row(self, connection: sa.Connection, state: State) -> None:
-        """Insert the row of an object that was taken back. Call this just before its UPDATE."""
+        """Insert the row of an object that was restored. Call this just before its UPDATE."""
         parents = self.restoring.get(state)
         if parents is None:
             return
-        self.restoring[state] = ()  # a tree may have a cycle
-        for parent in parents:
-            self.restore_row(connection, parent)
+        self.restoring[state] = {}  # a tree may have a cycle
+        for relationship, parent in parents.items():
+            self.restore_row(connection, instance_state(parent))
+            copy_key(parent, state, relationship)  # this flush may have generated a part of it
         if self.restoring.pop(state, None) is not None:
             self._rows.restore(connection, state, self.has_no_row)
 
@@ -133,7 +160,7 @@ class Deletions:
                 transaction._deleted.pop(state, None)  # noqa: SLF001
 
     def roll_back_savepoint(self) -> None:
-        """Forget the deletions that the rollback has undone."""
+        """Forget the deletions that the rollback has reverted."""
         self.explicit = {state for state in self.explicit if state.deleted}
         self._by_lists = {state for state in self._by_lists if state.deleted}
         self._followers = {
@@ -174,20 +201,30 @@ class Deletions:
 
     def _replacements(self, deleted: Collection[State]) -> Iterator[tuple[State, State]]:
         """Yield each deleted object whose key or unique value a written object takes."""
-        holders = {key: state for state in deleted for key in _unique_values(state, stored=True)}
         mappers = {state.mapper.base_mapper for state in deleted}
-        written = map(instance_state, (*self.session.new, *self.session.dirty))
-        for state in [state for state in written if state.mapper.base_mapper in mappers]:
+        written = [
+            state
+            for state in map(instance_state, (*self.session.new, *self.session.dirty))
+            if state.mapper.base_mapper in mappers and state not in self.orphans
+        ]
+        mappers = {state.mapper.base_mapper for state in written}
+        holders = {
+            key: state
+            for state in deleted
+            if state.mapper.base_mapper in mappers
+            for key in _unique_values(state, stored=True)
+        }
+        for state in written:
             keys = _unique_values(state, stored=False)
             for replaced in dict.fromkeys(holders[key] for key in keys if key in holders):
                 yield replaced, state
 
     def _delete_now(self, head: State) -> None:
         """Delete an object ahead of the flush, which would insert before it deletes."""
-        doomed = set(map(instance_state, self.session.deleted))
+        marked = self.marked()
         states = _with_stored_children(head)
         states += [
-            state for state in _with_cascade(head) if state in doomed and state not in states
+            state for state in _with_cascade(head) if state in marked and state not in states
         ]
         objects = [state.obj() for state in states]  # the session releases them
         self._save(states, others=())
@@ -198,8 +235,9 @@ class Deletions:
         flush.execute()
         flush.finalize_flush_changes()
         for state, instance in zip(states, objects, strict=True):
-            if state not in doomed:  # it moves to another parent, which may not have a row yet
-                self.take_back(instance)
+            self.orphans.pop(state, None)
+            if state not in marked:  # it moves to another parent, which may not have a row yet
+                self.restore(instance)
 
     def _save(self, states: Sequence[State], *, others: Collection[State]) -> None:
         # A deleted object cannot load its attributes, but the program may still read them.
@@ -209,10 +247,10 @@ class Deletions:
                     getattr(state.obj(), name)
         self.stack.top.undo.append(self._rows.save(self.session, states, others))
 
-    def _undelete(self, state: State, parents: Sequence[State]) -> None:
+    def _undelete(self, state: State, parents: _Parents) -> None:
         instance = state.obj()
         occupant = None if state.key is None else self.session.identity_map.get(state.key)
-        if occupant is not None and occupant in self.session.deleted:
+        if occupant is not None and instance_state(occupant) in self.marked():
             self._delete_now(instance_state(occupant))
         self.stack.top.undo.append(self._deleting_again(state))
         self.session._update_impl(state, revert_deletion=True)  # noqa: SLF001  # as a rollback does
@@ -276,13 +314,13 @@ def _reset_omitted_columns(state: State) -> None:
         if column.default is None and column.nullable:
             attributes.set_attribute(state.obj(), prop.key, None)
         elif isinstance(column.default, sa.ColumnDefault) and column.default.is_scalar:
-            attributes.set_attribute(state.obj(), prop.key, column.default.arg)
+            attributes.set_attribute(state.obj(), prop.key, copy.deepcopy(column.default.arg))
 
 
 def _unique_values(state: State, *, stored: bool) -> Iterator[tuple[object, str]]:
     """Yield an object's value for each unique key, in a form that ignores case, as MySQL does."""
     for key, names in _unique_keys(state.mapper):
-        histories = [attributes.get_history(state.obj(), name) for name in names]
+        histories = [attributes.get_history(state.obj(), name, _ALWAYS_LOAD) for name in names]
         found = [history.non_added() if stored else history.non_deleted() for history in histories]
         values = [next(iter(candidates), None) for candidates in found]
         if all(value is not None for value in values):

@@ -8,11 +8,10 @@ A repair raises no error and changes no list. It looks only at the unflushed cha
 """
 
 import enum
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import attrs
-import sqlalchemy as sa
 from sqlalchemy.orm import PassiveFlag, Session, attributes, make_transient
 from sqlalchemy.orm.attributes import instance_state
 
@@ -20,7 +19,9 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.session.children import (
     Relationship,
     child_lists,
+    copy_key,
     foreign_key,
+    is_key_value,
     loaded_members,
     parent_links,
 )
@@ -31,7 +32,7 @@ from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
     shallow_copy_error,
 )
 from pragmatic_ddd_sqlalchemy.session.ownership.deletions import Deletions
-from pragmatic_ddd_sqlalchemy.session.savepoints import ChildList, Frame, State
+from pragmatic_ddd_sqlalchemy.session.savepoints import Frame, ListOfParent, State
 
 # A backref can change a list that is not loaded.
 _WITHOUT_LOADING = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS
@@ -39,20 +40,20 @@ _WITHOUT_LOADING = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDI
 _NOT_LOADED = object()  # stands for a parent that a foreign key names
 
 
-class _Fate(enum.Enum):
+class _Outcome(enum.Enum):
     KEPT = enum.auto()
     DELETED = enum.auto()
     POSTPONED = enum.auto()  # it has no parent, but the database could not delete it yet
-    LEFT_TO_SQLALCHEMY = enum.auto()  # it has left one relationship and joined another
+    LEFT_TO_SQLALCHEMY = enum.auto()  # its parents in two relationships disagree
 
 
 @attrs.frozen
 class _Contents:
-    """The children in a list, and its changes since the last flush."""
+    """The children in a list, and its changes since the last flush. This keeps them alive."""
 
-    members: Collection[State]
-    added: Collection[State]
-    removed: Collection[State]
+    members: Mapping[State, object]
+    added: Mapping[State, object]
+    removed: Mapping[State, object]
 
 
 @attrs.define(eq=False)
@@ -65,7 +66,7 @@ class Repair:
         claims: The claims of the transaction, to which this adds.
         deletions: The deletions of the transaction.
         covers: Returns whether the rule applies to a relationship in this session.
-        moved: The stored children that have changed their parent.
+        moved: The stored children that have left their parent.
         marked: The links whose orphan marks must be cleared after the flush.
         leaving: The children that a list has reported as removed but still holds, with its parent.
     """
@@ -83,31 +84,33 @@ class Repair:
     _affected: dict[State, object] = attrs.field(factory=dict)
     _received: dict[Link, list[object]] = attrs.field(factory=dict)
     _removed: set[Link] = attrs.field(factory=set)
-    _contents: dict[ChildList, _Contents] = attrs.field(factory=dict)
+    _contents: dict[ListOfParent, _Contents] = attrs.field(factory=dict)
     _named_parents: dict[Link, object] = attrs.field(factory=dict)
     _parents_by_key: dict[Relationship, dict[tuple[Any, ...], object]] = attrs.field(factory=dict)
-    _fates: dict[State, _Fate] = attrs.field(factory=dict)
+    _outcomes: dict[State, _Outcome] = attrs.field(factory=dict)
     _owners: dict[Link, object] = attrs.field(factory=dict)
-    _kept: set[State] = attrs.field(factory=set)
+    _lost: set[Link] = attrs.field(factory=set)
+    _decided: list[State] = attrs.field(factory=list)  # parents before their children
 
-    def run(self, unsettled: Sequence[object]) -> None:
+    def run(self, others: Sequence[object]) -> None:
         """Repair the session's changes, and some children that it does not report as changed."""
-        deleted = list(self.session.deleted)
+        deleted = list(self.deletions.marked().values())
         self._deleted = set(map(instance_state, deleted))
-        for instance in (*self.session.new, *self.session.dirty, *deleted, *unsettled):
+        for instance in (*self.session.new, *self.session.dirty, *deleted, *others):
             self._scan(instance)
-        self._affected.update((instance_state(child), child) for child in unsettled)
+        self._affected.update((instance_state(child), child) for child in others)
         for state, child in list(self._affected.items()):
-            if self._fate(state) is _Fate.DELETED and self._is_stored(state):
+            if self._outcome(state) is _Outcome.DELETED and self._is_stored(state):
                 descendants = self.deletions.delete_orphan(child)
                 self._affected.update(descendants)
                 self._deleted.update([state, *descendants])
+                self.moved.append(child)
         for state in self._affected:
-            self._fate(state)  # before any foreign key changes
-        for state in self._affected:
+            self._outcome(state)  # before any foreign key changes
+        for state in [state for state in self._decided if state in self._affected]:
             self._apply(state)
         for instance in self.session.new:  # also those that have just followed a kept child
-            if self._fate(instance_state(instance)) is _Fate.DELETED:
+            if self._outcome(instance_state(instance)) is _Outcome.DELETED:
                 make_transient(instance)  # expunge() would take its stored children along
         self._renumber()
 
@@ -171,8 +174,12 @@ class Repair:
     def _claim(self, child: State, relationship: Relationship) -> Claim:
         if (child, relationship) not in self.claims:
             origin = self._named_parent(child, relationship) if child.key is not None else None
-            is_loaded = origin is not None and origin is not _NOT_LOADED
-            self.claims[child, relationship] = Claim(origin, [origin] if is_loaded else [])
+            is_loaded = _is_loaded(origin)
+            self.claims[child, relationship] = Claim(
+                origin,
+                [origin] if is_loaded else [],
+                had_no_parent=child.key is not None and origin is None,
+            )
         return self.claims[child, relationship]
 
     def _let_key_win(self, child: State, relationship: Relationship) -> None:
@@ -187,54 +194,78 @@ class Repair:
 
     # Deciding
 
-    def _fate(self, state: State) -> _Fate:
-        if state not in self._fates:
-            self._fates[state] = _Fate.KEPT  # a tree may have a cycle
-            self._fates[state] = self._decide(state)
-        return self._fates[state]
+    def _outcome(self, state: State) -> _Outcome:
+        """Decide on an object after its ancestors. A tree may be too deep for recursion."""
+        pending = [(state, False)]
+        while pending:
+            current, has_decided_parents = pending.pop()
+            if has_decided_parents:
+                self._outcomes[current] = self._decide(current)
+                self._decided.append(current)
+            elif current not in self._outcomes:
+                self._outcomes[current] = _Outcome.KEPT  # in case a tree has a cycle
+                pending.append((current, True))
+                for relationship in self._parent_relationships(current):
+                    parents = filter(_is_loaded, self._holders(current, relationship))
+                    pending += [(instance_state(parent), False) for parent in parents]
+        return self._outcomes[state]
 
-    def _decide(self, state: State) -> _Fate:
+    def _decide(self, state: State) -> _Outcome:
         relationships = self._parent_relationships(state)
         is_attached = state.session is self.session and not state.deleted
         if not relationships:
-            return _Fate.KEPT if is_attached and state not in self._deleted else _Fate.DELETED
+            return _Outcome.KEPT if is_attached and state not in self._deleted else _Outcome.DELETED
         if (state in self._deleted or state.deleted) and not self.deletions.lists_decide(state):
-            return _Fate.DELETED
-        joined = [
-            relationship
-            for relationship in relationships
-            if any(map(self._survives, self._received.get((state, relationship), ())))
-        ]
-        lost = [
-            relationship
-            for relationship in relationships
-            if self._find_owner(state, relationship)
-            and not any(_share_key(relationship, other) for other in joined)
-        ]
-        if lost and joined:
-            return _Fate.LEFT_TO_SQLALCHEMY
+            return _Outcome.DELETED
+        for relationship in relationships:
+            self._find_owner((state, relationship))
+        links = [(state, relationship) for relationship in relationships]
+        is_received = any(
+            self._survives(parent) for link in links for parent in self._received.get(link, ())
+        )
+        lost = [link for link in links if link in self._lost and not self._has_moved_on(link)]
+        if lost and is_received:
+            return _Outcome.LEFT_TO_SQLALCHEMY
         if lost:
-            link = state, lost[0]
-            is_orphan = link in self._removed or link in self.deletions.postponed
-            is_postponed = is_orphan and self._is_stored(state) and self.deletions.postpone(link)
-            return _Fate.POSTPONED if is_postponed else _Fate.DELETED
-        if is_attached or joined or state in self.deletions.expunged:
-            return _Fate.KEPT
-        return _Fate.DELETED
+            is_orphan = lost[0] in self._removed or lost[0] in self.deletions.postponed
+            is_postponed = is_orphan and self._is_stored(state) and self.deletions.postpone(lost[0])
+            return _Outcome.POSTPONED if is_postponed else _Outcome.DELETED
+        if is_attached or is_received or state in self.deletions.expunged:
+            return _Outcome.KEPT
+        return _Outcome.DELETED
 
-    def _find_owner(self, child: State, relationship: Relationship) -> bool:
-        """Record the owner of a child, and return whether it must be deleted for lack of one."""
+    def _find_owner(self, link: Link) -> None:
+        """Record the owner of a child, or that it has lost one without which it is deleted."""
+        child, relationship = link
+        cascade = relationship.cascade
         holders = self._holders(child, relationship)
         survivors = list(filter(self._survives, holders))
+        is_removed = (
+            link in self._removed
+            or link in self.deletions.postponed
+            or (_last_parent(child, relationship) is False and not child.pending)
+            or (child.deleted and link in self.claims and self.claims[link].caused_deletion)
+        )
         if survivors:
-            self._owners[child, relationship] = survivors[-1]
-            return False
-        if holders and relationship.cascade.delete:
-            return True
-        is_marked = _last_parent(child, relationship) is False and not child.pending
-        link = child, relationship
-        is_removed = is_marked or link in self._removed or link in self.deletions.postponed
-        return is_removed and relationship.cascade.delete_orphan
+            self._owners[link] = survivors[-1]
+        elif (cascade.delete and holders) or (cascade.delete_orphan and is_removed):
+            self._lost.add(link)
+        elif holders and child.pending:
+            _set_references(child, relationship, None)  # SQLAlchemy does so for stored children
+
+    def _has_moved_on(self, lost: Link) -> bool:
+        """Return whether a child has a new parent through another relationship, as in a tree."""
+        child, left = lost
+        for relationship in self._parent_relationships(child):
+            claim = self.claims.get((child, relationship))
+            owner = self._owners.get((child, relationship))
+            if claim is None or not claim.was_received or not _is_loaded(owner):
+                continue
+            is_listed = child in self._contents_of(instance_state(owner), relationship).members
+            can_leave = claim.had_no_parent and all(column.nullable for column in left.remote_side)
+            if is_listed and (can_leave or _share_key(left, relationship)):
+                return True
+        return False
 
     def _holders(self, child: State, relationship: Relationship) -> list[object]:
         """Return the parents that have a child, in the order in which they received it."""
@@ -269,46 +300,51 @@ class Repair:
         return all(child.dict.get(name) is parent for name in assigned)
 
     def _survives(self, parent: object) -> bool:
-        return parent is _NOT_LOADED or self._fate(instance_state(parent)) is not _Fate.DELETED
+        return (
+            parent is _NOT_LOADED or self._outcome(instance_state(parent)) is not _Outcome.DELETED
+        )
 
     # Applying the decisions
 
     def _apply(self, state: State) -> None:
-        fate = self._fates[state]
-        if fate is _Fate.KEPT:
+        outcome = self._outcomes[state]
+        if outcome is _Outcome.KEPT:
             self._keep(state)
-        elif fate is not _Fate.LEFT_TO_SQLALCHEMY and state.key is not None:
+        elif outcome is not _Outcome.LEFT_TO_SQLALCHEMY and state.key is not None:
             for relationship in self._parent_relationships(state):
                 if relationship.cascade.delete:
-                    self._claim(state, relationship)  # in case it returns
+                    claim = self._claim(state, relationship)  # in case it returns
+                    claim.caused_deletion = (state, relationship) in self._lost
                     self._mark(state, relationship, None)
                 if (state, relationship) in self.deletions.postponed:
                     _set_references(state, relationship, None)  # or the flush clears its key
 
     def _keep(self, state: State) -> None:
-        if state in self._kept:
-            return
-        self._kept.add(state)
-        child = self._affected[state]
         relationships = self._parent_relationships(state)
-        owners = [self._owners.get((state, relationship)) for relationship in relationships]
-        parents = [instance_state(owner) for owner in owners if owner not in (None, _NOT_LOADED)]
-        for parent in parents:
-            if parent in self._affected:
-                self._apply(parent)  # first, because its key may include that of its own parent
+        owners = {
+            relationship: self._owners[state, relationship]
+            for relationship in relationships
+            if _is_loaded(self._owners.get((state, relationship)))
+        }
         if state.deleted and not self.deletions.can_restore(state):
             self.frame.rejection = UnitOfWorkError(
-                f"a {state.class_.__name__} was added to a list after it was deleted: create "
-                "a new one"
+                f"a deleted {state.class_.__name__} was added to a list: create a new one"
             )
             return
         if not self._is_stored(state) and not state.pending:
-            self.deletions.take_back(child, parents)
-        for relationship, owner in zip(relationships, owners, strict=True):
-            if owner is not None or relationship.cascade.delete:
-                self._mark(state, relationship, owner)
-            if owner is not None and owner is not _NOT_LOADED:
-                self._give_to(owner, state, relationship)
+            self.deletions.restore(self._affected[state], owners)
+        for relationship in relationships:
+            link = state, relationship
+            if link in self._owners or relationship.cascade.delete:
+                self._mark(state, relationship, self._owners.get(link))
+            if relationship in owners:
+                self._give_to(owners[relationship], state, relationship)
+            elif link in self._lost and not any(
+                _share_key(relationship, other) for other in owners
+            ):
+                _set_references(state, relationship, None)
+                for _, name in foreign_key(relationship):
+                    attributes.set_attribute(state.obj(), name, None)
 
     def _give_to(self, owner: object, child: State, relationship: Relationship) -> None:
         _set_references(child, relationship, owner)
@@ -317,15 +353,11 @@ class Repair:
                 return
             self.moved.append(child.obj())
         # SQLAlchemy copies the key only from a parent that has just received the child.
-        for (_, name), value in zip(
-            foreign_key(relationship), _parent_key(owner, relationship), strict=True
-        ):
-            if _is_known(value) and child.dict.get(name) != value:
-                attributes.set_attribute(child.obj(), name, value)
+        copy_key(owner, child, relationship)
 
     def _mark(self, child: State, relationship: Relationship, owner: object) -> None:
         """Keep SQLAlchemy from deleting an orphan, and with it all that its lists hold."""
-        is_loaded = owner is not None and owner is not _NOT_LOADED
+        is_loaded = _is_loaded(owner)
         if is_loaded or child.key is not None:
             child.parents[id(relationship)] = instance_state(owner) if is_loaded else child
             self.marked.append((child, relationship))
@@ -335,7 +367,7 @@ class Repair:
         for (parent, relationship), contents in list(self._contents.items()):
             # The lists of map_aggregate have this method if they store their order.
             repair_order = getattr(parent.dict.get(relationship.key), "repair_order", None)
-            if repair_order is not None and self._fate(parent) is _Fate.KEPT:
+            if repair_order is not None and self._outcome(parent) is _Outcome.KEPT:
                 owner = parent.obj()
                 owned = [
                     child.obj()
@@ -371,7 +403,7 @@ class Repair:
         link = child, relationship
         if link not in self._named_parents:
             key = _child_key(child, relationship)
-            is_set = all(map(_is_known, key))
+            is_set = all(map(is_key_value, key))
             self._named_parents[link] = self._parent_with(key, link) if is_set else None
         return self._named_parents[link]
 
@@ -394,10 +426,10 @@ class Repair:
         return self._parents_by_key[relationship].get(key, _NOT_LOADED)
 
 
-def _states(children: Sequence[object]) -> Collection[State]:
-    """Return an ordered set, without the shallow copies of objects that no longer exist."""
+def _states(children: Sequence[object]) -> Mapping[State, object]:
+    """Return children by their states, except for shallow copies of freed objects."""
     states = [instance_state(child) for child in children if child is not None]
-    return {state: None for state in states if state.obj() is not None}
+    return {state: state.obj() for state in states if state.obj() is not None}
 
 
 def _last_parent(child: State, relationship: Relationship) -> Any:  # noqa: ANN401  # see below
@@ -409,8 +441,8 @@ def _is_key_assigned(child: State, relationship: Relationship) -> bool:
     return any(name in child.committed_state for _, name in foreign_key(relationship))
 
 
-def _is_known(value: object) -> bool:
-    return value is not None and not isinstance(value, sa.ClauseElement)
+def _is_loaded(parent: object) -> bool:
+    return parent is not None and parent is not _NOT_LOADED
 
 
 def _child_key(child: State, relationship: Relationship) -> tuple[Any, ...]:

@@ -25,7 +25,8 @@ Column = sa.Column[Any]
 _Key = tuple[Any, ...]
 _RowId = tuple[sa.Table, object]
 
-# The tables of each database whose definitions are known to be complete.
+# For each engine's dialect, the tables that are known to exist, and to be declared completely.
+_existing: "WeakKeyDictionary[sa.Dialect, set[sa.Table]]" = WeakKeyDictionary()
 _complete: "WeakKeyDictionary[sa.Dialect, set[sa.Table]]" = WeakKeyDictionary()
 
 
@@ -142,7 +143,8 @@ class SavedRows:
     ) -> None:
         """Read what depends on some rows of one table, at any depth."""
         for constraint, effect in _references_to(referred[0][1].table, mapper) if referred else ():
-            if effect not in (_Effect.DELETES, _Effect.CLEARS_KEY):
+            is_affected = effect in (_Effect.DELETES, _Effect.CLEARS_KEY)
+            if not (is_affected and _exists(connection, constraint.table)):
                 continue
             owners: dict[_Key, list[State]] = defaultdict(list)
             for state, row in referred:
@@ -167,27 +169,40 @@ def is_referenced(session: Session, states: Sequence[State]) -> bool:
     stored = [state for state in states if state.persistent]
     own_rows = {(table, state.identity) for state in stored for table in _tables_of(state.mapper)}
     for mapper, instances in _by_mapper(stored).items():
+        connection = _connection_for(session, mapper)
         for table in _tables_of(mapper):
             for constraint, effect in _references_to(table, mapper):
-                if effect is _Effect.FAILS:
-                    keys = _referring_keys(session, instances, constraint, len(own_rows) + 1)
+                if effect is _Effect.FAILS and _exists(connection, constraint.table):
+                    keys = _referring_keys(connection, instances, constraint, len(own_rows) + 1)
                     if any((constraint.table, key) not in own_rows for key in keys):
                         return True
     return False
 
 
 def _referring_keys(
-    session: Session, states: Sequence[State], constraint: sa.ForeignKeyConstraint, limit: int
+    connection: sa.Connection,
+    states: Sequence[State],
+    constraint: sa.ForeignKeyConstraint,
+    limit: int,
 ) -> Iterator[_Key]:
     mapper = states[0].mapper
     referrers = constraint.table.alias()
-    query = sa.select(*(list(referrers.primary_key) or [sa.literal(1)])).where(
+    query = sa.select(*(list(referrers.primary_key) or referrers.columns)).where(
         *(referrers.c[key.parent.key] == key.column for key in constraint.elements)
     )
     columns = _key_columns(constraint.referred_table, mapper)
     for matches in _in_batches(columns, [cast("_Key", state.identity) for state in states]):
-        rows = _connection_for(session, mapper).execute(query.where(matches).limit(limit)).all()
+        rows = connection.execute(query.where(matches).limit(limit)).all()
         yield from map(tuple, rows)
+
+
+def _exists(connection: sa.Connection, table: sa.Table) -> bool:
+    """The metadata may declare a table before a migration has created it."""
+    existing = _existing.setdefault(connection.dialect, set())
+    schema = connection.schema_for_object(table)
+    if table not in existing and sa.inspect(connection).has_table(table.name, schema):
+        existing.add(table)
+    return table in existing
 
 
 def _by_mapper(states: Iterable[State]) -> dict[Mapper[Any], list[State]]:
@@ -317,6 +332,13 @@ def _read(
         column
         for column, expression in zip(columns, stored, strict=True)
         if isinstance(expression.type, sa.JSON)
+    ]
+    # MySQL returns only six digits of a single-precision value, unless it is converted.
+    stored = [
+        sa.type_coerce(expression + sa.literal_column("0e0"), sa.Double)
+        if isinstance(expression.type, sa.Float)
+        else expression
+        for expression in stored
     ]
     selected = [*table.primary_key, *stored, *(column.is_not(None) for column in json_columns)]
     query = sa.select(*(expression.label(None) for expression in selected)).with_for_update()

@@ -1,21 +1,31 @@
-"""The calls through which a session keeps the rule in one transaction."""
+"""The calls through which a session makes the rows of one transaction follow its objects."""
 
 import functools
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, cast
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.orm import Mapper, ORMExecuteState, Session, attributes
+from sqlalchemy.orm import (
+    Mapper,
+    ORMExecuteState,
+    Session,
+    UOWTransaction,
+    attributes,
+    class_mapper,
+)
 from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.sql import visitors
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.session.children import (
     Relationship,
+    child_classes,
     child_lists,
     loaded_members,
     parent_links,
 )
+from pragmatic_ddd_sqlalchemy.session.loading import load_whole
 from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
     Claim,
     Decision,
@@ -24,12 +34,12 @@ from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
 )
 from pragmatic_ddd_sqlalchemy.session.ownership.deletions import Deletions
 from pragmatic_ddd_sqlalchemy.session.ownership.repair import Repair
-from pragmatic_ddd_sqlalchemy.session.savepoints import ChildList, FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, ListOfParent, State
 
 
 @attrs.define(eq=False)
 class Ownership:
-    """Keeps the rule for the children and the removed aggregates of one transaction.
+    """Handles the children and the removed aggregates of one transaction.
 
     Attributes:
         session: The session.
@@ -44,6 +54,7 @@ class Ownership:
     deletions: Deletions = attrs.field()
     _is_autoflush: bool = False
     _is_flushing: bool = False
+    _is_getting: bool = False
     _is_querying: bool = False
     _claims: dict[Link, Claim] = attrs.field(factory=dict)
     _removed: dict[State, AggregateRoot] = attrs.field(factory=dict)
@@ -76,6 +87,7 @@ class Ownership:
         state = instance_state(root)
         self._to_delete.pop(state, None)
         if state in self._removed and not state.deleted:
+            self._set_removed(state, None)
             with self.session.no_autoflush:  # this loads the children; a replacement must wait
                 self.session.delete(root)
 
@@ -84,13 +96,22 @@ class Ownership:
         state = instance_state(instance)
         if state in self._added_again or not isinstance(instance, AggregateRoot):
             return False
-        if state.deleted or state in self._removed:
-            return True
-        return self.covers_class(state.class_) and instance in self.session.deleted
+        return state.deleted or state in self._removed or state in self.deletions.explicit
 
-    def replacement_of(self, removed: object) -> object:
-        """Return the new aggregate that has the id of a removed one, if there is one."""
-        state = instance_state(removed)
+    def get(self, load: Callable[[], object]) -> object:
+        """Run ``Session.get``, which finds no removed aggregate without having to delete it."""
+        if self._is_flushing:  # a listener may need what is being deleted
+            return load()
+        was_getting = self._is_getting
+        self._is_getting = True
+        try:
+            found = load()
+        finally:
+            self._is_getting = was_getting
+        is_removed = found is not None and self.is_removed(found)
+        return self._replacement_of(instance_state(found)) if is_removed else found
+
+    def _replacement_of(self, state: State) -> object:
         for instance in self.session.new:
             mapper = instance_state(instance).mapper
             is_related = mapper.common_parent(state.mapper)
@@ -102,7 +123,8 @@ class Ownership:
         """Record a call of ``Session.delete``."""
         state = instance_state(instance)
         self._added_again.pop(state, None)
-        if self._covers_object(state):
+        is_marked = state in self.session._deleted  # noqa: SLF001  # the public name copies it
+        if (is_marked or state.deleted) and self._covers_object(state):  # or it is a soft delete
             self.deletions.note_explicit(instance)
 
     def note_added(self, instance: object) -> None:
@@ -129,13 +151,22 @@ class Ownership:
     # Flushing
 
     def note_statement(self, statement: ORMExecuteState) -> None:
-        """Record whether a statement is a query, or may complete a removed aggregate."""
-        is_querying = not statement.is_column_load
+        """Record whether the removed aggregates must be deleted before a statement runs.
+
+        They are kept as long as possible, because the program may still read them.
+        """
+        is_own_load = statement.is_column_load
         if statement.is_relationship_load:
             mapper = statement.bind_mapper
             loads_roots = mapper is not None and issubclass(mapper.class_, AggregateRoot)
-            is_querying = loads_roots and statement.lazy_loaded_from not in self._removed
-        self._is_querying = is_querying and not self._is_flushing
+            is_own_load = not loads_roots or statement.lazy_loaded_from in self._removed
+        if is_own_load or self._is_flushing:
+            self._is_querying = False
+        elif self._has_waiting_replacement():
+            self._is_querying = True
+        else:
+            mappers = {state.mapper for state in self._to_delete}
+            self._is_querying = not self._is_getting and _may_read(statement, mappers)
 
     def autoflush(self, autoflush: Callable[[], None]) -> None:
         """Run the session's autoflush."""
@@ -162,16 +193,15 @@ class Ownership:
             self._is_flushing = False
 
     def _flush(self, flush: Callable[[], None]) -> None:
-        is_lazy_load = self._is_autoflush and not self._is_querying
+        keeps_removed = self._is_autoflush and not self._is_querying
         self.deletions.may_postpone = self._is_autoflush
         if not self._is_autoflush:
             for child in self.deletions.postponed.values():
                 attributes.flag_dirty(child)
-        self._finish_removals()
+        self._find_departed_children()
         postponed_count = len(self.deletions.postponed)
-        self._take_back_added(flush)
-        # A lazy load may read the removed aggregate itself.
-        referenced = [] if is_lazy_load else self._delete_removed(list(self._to_delete))
+        self._restore_added(flush)
+        referenced = [] if keeps_removed else self._delete_removed(list(self._to_delete))
         self._flush_once(flush)
         if referenced or len(self.deletions.postponed) > postponed_count:
             # That flush may have changed or deleted the rows that referred to them.
@@ -191,9 +221,9 @@ class Ownership:
         self.deletions.expunged.clear()
         return repair.moved
 
-    def prepare_deletions(self) -> None:
+    def prepare_deletions(self, flush: UOWTransaction) -> None:
         """Prepare the deletions of a flush, after everything else in ``before_flush``."""
-        self.deletions.prepare_flush(self._covers_object, is_final=self.stack.is_touched)
+        self.deletions.prepare_flush(flush, self._covers_object)
 
     # Ending a transaction or a savepoint
 
@@ -226,8 +256,8 @@ class Ownership:
             for link in parent_links(state.mapper):
                 state.parents.pop(id(link.relationship), None)
 
-    def _loaded_lists(self) -> Iterator[ChildList]:
-        """Include the unchanged lists, because SQLAlchemy has no event for ``*=``."""
+    def _loaded_lists(self) -> Iterator[ListOfParent]:
+        """Include the unchanged lists, because a custom list class has no event for ``*=``."""
         for parent in map(instance_state, self.session.identity_map.values()):
             for relationship in filter(self._covers, child_lists(parent.mapper)):
                 yield parent, relationship
@@ -242,14 +272,14 @@ class Ownership:
         classes = tuple({state.mapper.base_mapper.class_ for state in self._to_delete})
         return bool(classes) and any(isinstance(new, classes) for new in self.session.new)
 
-    def _take_back_added(self, flush: Callable[[], None]) -> None:
+    def _restore_added(self, flush: Callable[[], None]) -> None:
         added = self._added_again
         self._added_again = {}
         keys = [state.key for state in added if state.deleted and state.key is not None]
         if any(key in self.session.identity_map for key in keys):
             self._flush_once(flush)  # this deletes the object that has replaced it
         for instance in added.values():
-            self.deletions.take_back(instance)
+            self.deletions.restore(instance)
 
     def _delete_removed(self, states: list[State]) -> list[State]:
         """Mark removed aggregates as deleted, and return those that other rows still refer to.
@@ -262,11 +292,15 @@ class Ownership:
             if state.persistent and self.deletions.would_fail(state):
                 referenced.append(state)
             else:
+                _load_for_reading(self.session, self._removed[state])
                 self.finish_removal(self._removed[state])
         return referenced
 
     def _flush_once(self, flush: Callable[[], None]) -> None:
-        flush()
+        try:
+            flush()
+        finally:
+            self.deletions.orphans.clear()
         repairs = self._repairs
         self._repairs = []
         for link in [link for link in self.deletions.postponed if not link[0].persistent]:
@@ -276,7 +310,7 @@ class Ownership:
                 child.parents.pop(id(relationship), None)
             self._leaving = repair.leaving or self._leaving
 
-    def _finish_removals(self) -> None:
+    def _find_departed_children(self) -> None:
         """Find the children that have left their list after a flush has seen them in it.
 
         ``list.remove`` reports the removal, compares the items, and only then removes one. A
@@ -308,6 +342,31 @@ def restore_row(_mapper: Mapper[Any], connection: sa.Connection, state: State) -
 def _note_statement(statement: ORMExecuteState) -> None:
     if ownership := _ownership_of(statement.session):
         ownership.note_statement(statement)
+
+
+def _may_read(statement: ORMExecuteState, roots: Collection[Mapper[Any]]) -> bool:
+    """Return whether a statement is a query on a table of these roots or of their children."""
+    clause = statement.statement
+    if not roots or statement.is_insert or statement.is_update or statement.is_delete:
+        return False
+    if isinstance(clause, sa.TextClause):
+        return not clause.text.lstrip().upper().startswith(("INSERT", "UPDATE", "DELETE"))
+    mappers = [*roots, *(class_mapper(cls) for root in roots for cls in child_classes(root))]
+    names = {table.description for mapper in mappers for table in mapper.tables}
+    return any(
+        isinstance(part, sa.TextClause)
+        or getattr(getattr(part, "table", part), "description", None) in names
+        for part in visitors.iterate(cast("sa.ClauseElement", clause))
+    )
+
+
+def _load_for_reading(session: Session, root: AggregateRoot) -> None:
+    """Load what the program could no longer read once a query has deleted the rows."""
+    state = instance_state(root)
+    if state.persistent:
+        load_whole(session, root)
+        if names := state.unloaded.intersection(state.mapper.column_attrs.keys()):
+            session.refresh(root, names)
 
 
 def _ownership_of(session: Session | None) -> Ownership | None:

@@ -35,6 +35,7 @@ class Member:
         values: Its values, including unflushed changes.
         events: The events that it has raised and that are not stored yet.
         written: How many events it had when this transaction wrote its row, or ``None``.
+        flushed: How many events it had at the last flush, even if that wrote nothing.
         is_changed: Whether it has an unflushed change.
         is_child_changed: Whether its child has an unflushed change.
         is_new: Whether it has no row.
@@ -45,6 +46,7 @@ class Member:
     values: Values
     events: list[str] = attrs.field(factory=list)
     written: int | None = None
+    flushed: int = 0
     is_changed: bool = False
     is_child_changed: bool = False
     is_new: bool = False
@@ -87,6 +89,8 @@ class View:
         if is_forced or any(one.is_new or one.is_dirty for one in self.members.values()):
             for id_, member in self.members.items():
                 self._flush(id_, member)
+        for member in self.members.values():
+            member.flushed = len(member.events)
 
     def expunge(self, id_: str) -> Member:
         """Expunge an aggregate. Its flushed changes and their events stay in the transaction."""
@@ -106,6 +110,7 @@ class View:
             member.events[:0] = [what for *_, what in member.left]
         else:
             member.written = None
+            member.flushed = 0
         member.left = []
         self.members[id_] = member
 
@@ -126,7 +131,7 @@ class View:
         """Discard what is not flushed: a change goes with its events."""
         member = self.member(id_)
         if member.is_dirty:
-            del member.events[member.written or 0 :]
+            del member.events[member.flushed :]
         member.values = copy.copy(self.rows[id_])
         member.is_changed = member.is_child_changed = False
 

@@ -397,17 +397,42 @@ def test_the_stored_state_lacks_the_change(work):
     assert stored_state(crate).contents() == UNCHANGED
 
 
+@pytest.mark.parametrize("count", [1, 70])
 @pytest.mark.parametrize("then", ["flush", "expire_all", "expunge_all", "begin_nested"])
-def test_a_large_transaction_compares_later_but_loses_nothing(app, work, then, monkeypatch):
-    monkeypatch.setattr(
-        "pragmatic_ddd_sqlalchemy.session.mutations._MAX_COMPARED_AT_EVERY_FLUSH", 0
-    )
-    work.get(Crate, "c").change_everything()
-    assert work.session.scalar(sa.select(Crate.tags)) == []
+def test_a_query_writes_every_change_in_a_transaction_of_any_size(app, work, then, count):
+    crate = work.get(Crate, "c")
+    work.session.add_all(a_crate(str(number)) for number in range(count))
+    for _ in range(2):  # the second flush finds everything unchanged
+        work.session.flush()
+    crate.change_everything()
+    assert work.session.scalar(sa.select(Crate.tags).filter_by(id="c")) == [1]
     if savepoint := getattr(work.session, then)():
         savepoint.rollback()
     work.commit()
     assert stored(app).contents() == CHANGED
+
+
+def test_a_change_back_to_the_value_before_a_refresh_is_stored(app, work):
+    crate = work.get(Crate, "c")
+    work.session.add_all(a_crate(str(number)) for number in range(40))
+    for _ in range(2):
+        work.session.flush()
+    work.session.connection().execute(sa.update(Crate.__table__).values(tags=["a"]))
+    with work.session.no_autoflush:
+        work.session.refresh(crate, ["tags"])
+    crate.tags.clear()
+    work.commit()
+    assert stored(app).tags == []
+
+
+def test_a_flush_keeps_an_event_from_being_discarded_with_a_later_change(app, session):
+    crate = session.get(Crate, "c")
+    crate.announce()
+    session.flush()
+    crate.tag("discarded")
+    session.refresh(crate)
+    session.commit()
+    assert (stored(app).tags, event_count(app)) == ([], 1)
 
 
 def test_an_imperative_child_and_a_hook_change_values_on_an_async_engine(app):
@@ -530,8 +555,12 @@ def test_a_long_session_frees_the_aggregates_of_earlier_transactions(app, sessio
     assert stored(app).tags == ["a"]
 
 
-@pytest.mark.parametrize("is_loaded_before", [True, False])
-def test_a_savepoint_undoes_a_change_that_failed_before_its_event(app, session, is_loaded_before):
+@pytest.mark.parametrize(("is_loaded_before", "count"), [(True, 0), (False, 0), (True, 110)])
+def test_a_savepoint_undoes_a_change_that_failed_before_its_event(
+    app, session, is_loaded_before, count
+):
+    others = [a_crate(str(number)) for number in range(count)]
+    session.add_all(others)
     if is_loaded_before:
         crate = session.get(Crate, "c")
         crate.codes.append(1)

@@ -30,7 +30,7 @@ def run_operations(program):
             return
         program.lists_in_use.clear()
         try:
-            draw(program.random, DRAWN)(program)
+            draw(program.random, OPERATIONS)(program)
         except NotApplicableError:
             continue
 
@@ -517,15 +517,11 @@ OPERATIONS = {
     reload: 3,
     discard_change: 2,
     nest: 10,
-}
-# Changes in place in a session of any size, and values that SQLAlchemy shares between rows.
-VALUE_TRACKING_OPERATIONS = {
     reload_change_in_place: 4,
     discard_change_in_place: 3,
     change_column_default: 2,
     update_in_bulk: 1,
 }
-DRAWN = OPERATIONS
 
 
 def _add_order(program, lines, order_id=None):

@@ -58,7 +58,9 @@ def _version_faults(command, after):
 
 
 def _warning_faults(command, warnings):
-    if command.decision.has_moved_child and not warnings:
+    # The rollback before a retry expires a detached parent, which then no longer lists the child.
+    is_expired = command.has_met_rival and command.scenario.entry_point == "detached"
+    if command.decision.has_moved_child and not warnings and not is_expired:
         yield "no warning: a child was moved from a parent that still listed it"
     # A handler's failed attempt is always logged.
     has_failed_attempt = command.has_met_rival and command.scenario.entry_point == "handler"

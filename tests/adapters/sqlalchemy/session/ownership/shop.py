@@ -51,6 +51,7 @@ class Line(Base):
     sku: orm.Mapped[str]
     remark: orm.Mapped[str | None]
     secret: orm.Mapped[str | None] = orm.mapped_column(Hashed)
+    weight: orm.Mapped[float | None] = orm.mapped_column(sa.Float)
     notes: orm.Mapped[list | None] = orm.mapped_column(sa.JSON)
     sku_length: orm.Mapped[int | None] = orm.mapped_column(
         sa.Computed("length(sku)", persisted=True)
@@ -61,10 +62,29 @@ class Line(Base):
     tags: orm.Mapped[list[Tag]] = orm.relationship(secondary="line_tags")
 
 
+class Address(Base):
+    __tablename__ = "addresses"
+    id: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+    order_id: orm.Mapped[str] = orm.mapped_column(sa.ForeignKey("orders.id"), unique=True)
+
+
+class Folder(Base):
+    """Belongs to an order, or to another folder."""
+
+    __tablename__ = "folders"
+    id: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+    order_id: orm.Mapped[str | None] = orm.mapped_column(sa.ForeignKey("orders.id"))
+    parent_id: orm.Mapped[str | None] = orm.mapped_column(sa.ForeignKey("folders.id"))
+    folders = orm.relationship("Folder", cascade="all, delete-orphan")
+
+
 class Order(Base, Versioned, AggregateRoot, name="ownership.order"):
     __tablename__ = "orders"
     id: orm.Mapped[str] = orm.mapped_column(primary_key=True)
     note: orm.Mapped[str] = orm.mapped_column(default="")
+    history: orm.Mapped[str] = orm.mapped_column(default="long", deferred=True)
+    address = orm.relationship(Address, cascade="all, delete-orphan", uselist=False)
+    folders = orm.relationship(Folder, cascade="all, delete-orphan")
     lines: orm.Mapped[list[Line]] = orm.relationship(cascade="all, delete-orphan", order_by=Line.id)
 
     def annotate(self, note):
@@ -108,6 +128,7 @@ class Shop:
 
     def fill(self):
         cup = Line(id="cup", sku="cup", secret="s", remark="fragile", notes=[], label=Label(id=1))
+        cup.weight = 1234567.0
         cup.options = [Option(name="wrap")]
         cup.tags = [Tag(id=1)]
         with self.app.session() as session, session.begin():
@@ -139,6 +160,7 @@ class Shop:
         """Return everything that belongs to the lines, except for their orders."""
         return [
             self.select(Line.id, Line.secret, Line.remark, Line.sku_length, Line.label_id),
+            self.select(Line.id, Line.weight - 1234000),
             self.select(scans.c.id, scans.c.data, scans.c.data.is_(None)),
             *(self.select(*table.c) for table in (Option.__table__, Label.__table__)),
             *(self.select(*table.c) for table in (line_tags, scan_pages, reviews)),

@@ -1,13 +1,23 @@
 """A removed child or aggregate is gone for queries, but comes back whole if it is added again."""
 
+import asyncio
 import contextlib
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
-from pragmatic_ddd.errors import AggregateNotFoundError, UnitOfWorkError
+from pragmatic_ddd.errors import AggregateNotFoundError, ConcurrencyError, UnitOfWorkError
+from pragmatic_ddd_app import Application, AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy.session.ownership import saved_rows
-from tests.adapters.sqlalchemy.session.ownership.shop import Line, Order, count_lines, invoices
+from tests.adapters.sqlalchemy.session.ownership.shop import (
+    Line,
+    Noted,
+    Order,
+    count_lines,
+    invoices,
+    reviews,
+)
 
 UNCHANGED = {"cup": "a", "pot": "a", "tea": "b"}
 
@@ -115,11 +125,15 @@ def test_a_removed_aggregate_is_gone_for_get_and_for_queries(shop):
         assert order_ids(work.session) == ["b"]
 
 
-def test_a_removed_aggregate_can_still_be_read(shop):
+@pytest.mark.parametrize("queries", [False, True])
+def test_a_removed_aggregate_can_still_be_read(shop, queries):
     with shop.app.unit_of_work() as work:
         order = work.get(Order, "a")
         work.remove(order)
+        if queries:
+            order_ids(work.session)
 
+        assert order.history == "long"
         assert [line.id for line in order.lines] == ["cup", "pot"]
         assert [tag.id for tag in order.lines[0].tags] == [1]
 
@@ -141,6 +155,66 @@ def test_an_aggregate_that_is_added_again_is_kept_with_its_children(any_shop, qu
     assert any_shop.owners() == UNCHANGED
     assert any_shop.parts() == parts
     assert any_shop.event_versions() == [any_shop.versions()["a"]] == [2]
+
+
+def test_a_statement_can_move_the_children_of_a_removed_aggregate(shop):
+    with shop.app.unit_of_work() as work:
+        work.remove(work.get(Order, "b"))
+        target = work.get(Order, "a")
+        work.session.execute(sa.update(Line).values(order_id=target.id))
+        work.commit()
+
+    assert shop.owners() == UNCHANGED | {"tea": "a"}
+
+
+def test_registered_logic_runs_before_the_deletion(shop):
+    counts = []
+
+    with shop.app.unit_of_work() as work:
+        order = work.get(Order, "a")
+        work.register(order, logic=lambda _: counts.append(count_lines(work.session)))
+        work.remove(order)
+        order_ids(work.session)
+        work.commit()
+
+    assert (counts, shop.versions()) == ([3], {"b": 1})
+
+
+def test_a_table_that_is_not_created_yet_does_not_prevent_a_query(shop, monkeypatch):
+    monkeypatch.setattr(saved_rows, "_existing", {})
+    reviews.drop(shop.engine)
+    try:
+        with shop.app.unit_of_work() as work:
+            work.get(Order, "a").lines.pop()
+            assert count_lines(work.session) == 2
+    finally:
+        reviews.create(shop.engine)
+
+
+@pytest.mark.service("postgresql")
+def test_removing_several_aggregates_on_asyncpg_detects_a_conflict(empty_shop_on):
+    shop = empty_shop_on("postgresql")
+    shop.fill()
+
+    async def remove_both(_: None, work: AsyncUnitOfWork) -> None:
+        orders = [await work.get(Order, "a"), await work.get(Order, "b")]
+        with shop.engine.begin() as rival:
+            rival.execute(sa.update(Order).filter_by(id="b").values(version=2))
+        for order in orders:
+            work.remove(order)
+
+    async def run():
+        engine = create_async_engine(shop.engine.url.set(drivername="postgresql+asyncpg"))
+        app = Application.service("shop", engine, metadata=sa.MetaData(), events=[Noted], roles=[])
+        try:
+            await app.execute(remove_both, None, attempts=1)
+        finally:
+            await engine.dispose()
+
+    with pytest.raises(ConcurrencyError):
+        asyncio.run(run())
+
+    assert shop.owners() == UNCHANGED
 
 
 def test_the_rollback_of_a_savepoint_cancels_a_removal(shop):

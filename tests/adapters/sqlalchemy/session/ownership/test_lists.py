@@ -10,7 +10,14 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import IUnitOfWork
-from tests.adapters.sqlalchemy.session.ownership.shop import Line, Option, Order, count_lines
+from tests.adapters.sqlalchemy.session.ownership.shop import (
+    Address,
+    Folder,
+    Line,
+    Option,
+    Order,
+    count_lines,
+)
 
 UNCHANGED = {"cup": "a", "pot": "a", "tea": "b"}
 
@@ -25,8 +32,7 @@ def test_a_child_that_its_former_parent_still_lists_moves_with_a_warning(shop, c
     assert shop.versions() == {"a": 2, "b": 2}
     assert [line.id for line in source.lines] == ["pot"]
     (warning,) = caplog.messages
-    assert "Order('a').lines has lost a Line" in warning
-    assert "Order('b').lines has received it" in warning
+    assert "one Line has moved from Order('a').lines to Order('b').lines" in warning
 
 
 def test_moving_a_child_advances_a_former_parent_that_is_not_loaded(shop):
@@ -67,8 +73,8 @@ def add_copy_of_root(work, _):
         (list_twice, r"Order\('b'\).lines lists the same Line 2 times.*create a new Line"),
         (repeat_in_place, "lists the same Line 2 times"),
         (give_to_two, "have both received the same Line.*create a new Line"),
-        (replace_with_copy, r"a Line from copy.copy\(\) cannot be stored: change the original"),
-        (add_copy_of_root, r"Order from copy.copy\(\) cannot be stored"),
+        (replace_with_copy, r"a copy.copy\(\) of Line cannot be stored: change the original"),
+        (add_copy_of_root, r"a copy.copy\(\) of Order cannot be stored"),
     ],
 )
 def test_a_commit_rejects_what_it_cannot_store(shop, change, message):
@@ -162,6 +168,54 @@ def test_a_replacement_with_the_same_id_keeps_no_column_of_the_old_child(shop):
         work.commit()
 
     assert shop.select(Line.id, Line.sku, Line.remark)[0] == ("cup", "mug", None)
+
+
+def test_a_single_child_that_is_not_loaded_can_be_replaced(shop):
+    for name in ("home", "office"):
+        with shop.app.unit_of_work() as work:
+            work.get(Order, "a").address = Address(id=name)
+            work.commit()
+
+    assert shop.select(Address.id, Address.order_id) == [("office", "a")]
+
+
+@pytest.mark.parametrize("queries", [False, True])
+@pytest.mark.parametrize("appends_first", [False, True])
+def test_a_node_moves_to_the_top_of_a_tree_with_its_subtree(shop, queries, appends_first):
+    with shop.app.unit_of_work() as work:
+        middle = Folder(id="middle", folders=[Folder(id="leaf")])
+        work.get(Order, "a").folders.append(Folder(id="top", folders=[middle]))
+        work.commit()
+
+    with shop.app.unit_of_work() as work:
+        top_level = work.get(Order, "a").folders
+        siblings = top_level[0].folders
+        middle = siblings[0]
+        steps = [lambda: siblings.remove(middle), lambda: top_level.append(middle)]
+        for step in reversed(steps) if appends_first else steps:
+            step()
+            if queries:
+                count_lines(work.session)
+        work.commit()
+
+    assert shop.select(Folder.id, Folder.order_id, Folder.parent_id) == [
+        ("leaf", None, "middle"),
+        ("middle", "a", None),
+        ("top", "a", None),
+    ]
+
+
+def test_a_listener_sees_no_orphan_among_the_deleted_objects(shop):
+    seen = []
+
+    with shop.app.unit_of_work() as work:
+        sa.event.listen(
+            work.session, "before_flush", lambda session, *_: seen.extend(session.deleted)
+        )
+        work.get(Order, "a").lines.pop()
+        work.commit()
+
+    assert (seen, shop.owners()) == ([], {"cup": "a", "tea": "b"})
 
 
 def test_a_plain_session_leaves_a_class_without_invariants_to_sqlalchemy(shop):
