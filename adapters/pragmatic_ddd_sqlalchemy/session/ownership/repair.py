@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import attrs
-from sqlalchemy.orm import PassiveFlag, Session, attributes, make_transient
+from sqlalchemy.orm import LoaderCallableStatus, PassiveFlag, Session, attributes, make_transient
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.errors import UnitOfWorkError
@@ -281,7 +281,7 @@ class Repair:
         ]
         if child.key is not None and not child.deleted and self._stays(child, relationship):
             holders.insert(0, self._named_parent(child, relationship))
-        return holders
+        return [parent for parent in holders if not _is_stale(parent, child, relationship)]
 
     def _stays(self, child: State, relationship: Relationship) -> bool:
         """Return whether the parent that a stored child's foreign key names still has it."""
@@ -461,6 +461,18 @@ def _references(child: State, relationship: Relationship) -> Sequence[str]:
     """Return the child's attributes that refer to its parent in a relationship."""
     links = parent_links(child.mapper)
     return next(link.references for link in links if link.relationship is relationship)
+
+
+def _is_stale(parent: object, child: State, relationship: Relationship) -> bool:
+    """Return whether a child's parent was set to ``None`` when no backref could find this list."""
+    is_changed = _is_loaded(parent) and relationship.key in instance_state(parent).committed_state
+    if child.key is None or (is_changed and _last_parent(child, relationship) is False):
+        return False  # this list may have held the child twice, and have removed one entry
+    return any(
+        child.committed_state.get(name) is LoaderCallableStatus.PASSIVE_NO_RESULT
+        and child.dict.get(name) is None
+        for name in _references(child, relationship)
+    )
 
 
 def _set_references(child: State, relationship: Relationship, parent: object) -> None:

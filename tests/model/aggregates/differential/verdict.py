@@ -90,6 +90,8 @@ def _error_faults(command):
             yield f"raw IntegrityError: {error}"
     elif program.state.copy_function == "deepcopy" and _is_deep_copy_rejected(error):
         return
+    elif program.state.copy_function == "copy" and "Deferred loader" in str(error):
+        return  # SQLAlchemy cannot load an attribute of a shallow copy
     elif not isinstance(error, PragmaticError):
         yield f"raw {type(error).__name__}: {error}"
     elif (
