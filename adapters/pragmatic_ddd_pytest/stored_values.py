@@ -89,10 +89,10 @@ class StoredValueCheck:
 
     def _note_statement(self, execution: ORMExecuteState) -> None:
         statement = execution.statement
-        if isinstance(statement, sa.UpdateBase):
+        if isinstance(statement, sa.Update | sa.Insert):  # an INSERT can update on a conflict
             self._writes_of(execution.session).table_names.add(statement.table.description.lower())
         elif isinstance(statement, sa.TextClause):
-            words = set(re.findall(r"\w+", statement.text.lower()))
+            words = set(re.findall(r"\w+", re.sub(r"for\s+update", "", statement.text.lower())))
             if "update" in words:  # the name of its table is one of the other words
                 self._writes_of(execution.session).table_names |= words
 
@@ -186,8 +186,10 @@ def _may_be_stale(instance: object, differing_columns: list[str], writes: _Write
 def _is_same(value: object, loaded: object) -> bool:
     if loaded is _MISSING:
         return False
-    if isinstance(value, float) and isinstance(loaded, float | Decimal) and not math.isnan(value):
+    if isinstance(value, float) and isinstance(loaded, float) and not math.isnan(value):
         return math.isclose(value, loaded, rel_tol=_FLOAT_TOLERANCE)
+    if isinstance(value, float) and isinstance(loaded, Decimal):
+        return math.isclose(value, loaded)
     with contextlib.suppress(TypeError, ValueError):  # comparing arrays gives no truth value
         if value == loaded:
             return True

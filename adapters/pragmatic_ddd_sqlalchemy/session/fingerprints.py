@@ -28,6 +28,9 @@ _WEAK = (
     *weakref.ProxyTypes,
 )
 
+# The classes and functions that fingerprints refer to.
+_by_id: "weakref.WeakValueDictionary[int, object]" = weakref.WeakValueDictionary()
+
 
 class Comparison(enum.Enum):
     """Whether a value has changed since its fingerprint was taken."""
@@ -43,7 +46,15 @@ class _LocalPickler(pickle.Pickler):
     def persistent_id(self, obj: object) -> int | None:
         if type(obj) in _WEAK:
             return 0
-        return id(obj) if isinstance(obj, type | types.FunctionType) else None
+        if isinstance(obj, type | types.FunctionType):
+            _by_id[id(obj)] = obj
+            return id(obj)
+        return None
+
+
+class _LocalUnpickler(pickle.Unpickler):
+    def persistent_load(self, pid: int) -> object:
+        return _by_id[pid] if pid else weakref.WeakKeyDictionary()
 
 
 class _PartFinder(_LocalPickler):
@@ -80,6 +91,11 @@ def fingerprint(value: object) -> bytes | None:
         return None
 
 
+def value_of(pickled: bytes) -> object:
+    """Return a new object with the state of a fingerprint."""
+    return _LocalUnpickler(io.BytesIO(pickled)).load()
+
+
 def compare(value: object, before: bytes | None) -> Comparison:
     """Compare a value with an earlier fingerprint, if there is one."""
     if before is None:
@@ -88,8 +104,7 @@ def compare(value: object, before: bytes | None) -> Comparison:
         return Comparison.SAME
     # Equal values can have different pickles: a cached property was read, or a set was reordered.
     with contextlib.suppress(Exception):  # unpickling and == run the code of the value's class
-        earlier = pickle.loads(before)  # noqa: S301  # from fingerprint()
-        if _by_value(state_of(earlier)) == _by_value(state_of(value)):
+        if _by_value(state_of(value_of(before))) == _by_value(state_of(value)):
             return Comparison.UNKNOWN
     return Comparison.CHANGED
 
@@ -110,4 +125,5 @@ def _by_value(state: object) -> object:
         name: _by_value(state_of(field))
         for name, field in fields.items()
         if not isinstance(getattr(kind, name, None), functools.cached_property)
+        and type(field) not in _WEAK
     }

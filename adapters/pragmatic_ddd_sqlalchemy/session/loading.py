@@ -24,6 +24,10 @@ from pragmatic_ddd_sqlalchemy.session.savepoints import State
 LOADED_STRATEGIES = frozenset({"select", "selectin", "joined", "subquery", "immediate", False})
 MAX_KEYS = 500
 
+# For statements on the application's columns. A type's arguments, such as lazily translated labels,
+# may not be hashable, and would be part of the cache key.
+UNCACHED = {"compiled_cache": None}
+
 
 def load_whole(session: Session, aggregate: AggregateRoot) -> None:
     """Load the missing columns, children and links, except for those that the mapping defers."""

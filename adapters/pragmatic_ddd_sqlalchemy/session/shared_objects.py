@@ -2,77 +2,127 @@
 
 Such an object is not part of any row. A change in it, such as a filled cache, is not a change of
 the value, and a copy of the value must not duplicate it. Only the type knows what it shares, so
-these functions load the value again.
+these functions load the value again, and look for objects that both instances have. They
+avoid relying on its data, which another transaction may have changed.
 """
 
 import contextlib
 import copy
 import functools
+from collections.abc import Mapping
 from typing import Any
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.event_loops import can_await
-from pragmatic_ddd_sqlalchemy.session.fingerprints import parts_of
+from pragmatic_ddd_sqlalchemy.session.fingerprints import (
+    IMMUTABLE,
+    Comparison,
+    compare,
+    fingerprint,
+    parts_of,
+    value_of,
+)
+from pragmatic_ddd_sqlalchemy.session.loading import UNCACHED
 from pragmatic_ddd_sqlalchemy.session.savepoints import State
 
-NOT_LOADED = object()
-
 _OWN_MODULES = ("sqlalchemy.", "pragmatic_ddd_sqlalchemy.")
-_COLLECTIONS = frozenset({dict, list, set})
 
 
 def may_share(state: State, name: str) -> bool:
     """Return whether a column's value may refer to an object that other loaded values have too."""
-    column = state.mapper.column_attrs[name].columns[0]
-    if type(column.type).__module__.startswith(_OWN_MODULES):
+    column_type = state.mapper.column_attrs[name].columns[0].type
+    kinds = map(type, (column_type, *variants_of(column_type)))
+    if all(kind.__module__.startswith(_OWN_MODULES) for kind in kinds):
         return False
-    classes = _classes_in(state.dict[name])
-    return not classes <= _COLLECTIONS and classes not in _known_to_share_nothing(column)
+    return not set(map(type, parts_of(state.dict[name]).values())) <= {dict, list, set}
 
 
-def load_again(state: State, name: str) -> object:
-    """Return a new instance of a column's stored value, or ``NOT_LOADED`` if that is impossible."""
-    session = state.session
-    mapper = state.mapper
-    if session is None or not session.is_active:
-        return NOT_LOADED
-    as_write: dict[str, Any] = {"mapper": mapper, "clause": sa.update(mapper)}
-    if session.get_bind(**as_write).dialect.is_async and not can_await():
-        return NOT_LOADED
-    column = mapper.column_attrs[name].columns[0]
-    key = state.identity or mapper.primary_key_from_instance(state.obj())
-    query = (
-        sa.select(column.label("first_load"), column.label("second_load"))
-        .select_from(mapper.persist_selectable)
-        .where(*(part == value for part, value in zip(mapper.primary_key, key, strict=True)))
-    )
-    row = session.connection(bind_arguments=as_write).execute(query).first()
-    if row is None:
-        return NOT_LOADED
-    first = parts_of(row.first_load)
-    second = parts_of(row.second_load)
-    if first.keys().isdisjoint(second):
-        _known_to_share_nothing(column).add(_classes_in(row.first_load))
-    return row.first_load
+def variants_of(column_type: sa.types.TypeEngine[Any]) -> list[sa.types.TypeEngine[Any]]:
+    """Return the types that ``with_variant`` has added."""
+    variants: Mapping[str, Any] = column_type._variant_mapping  # noqa: SLF001  # no public name
+    return list(variants.values())
+
+
+def compare_own_parts(state: State, name: str, before: bytes | None) -> Comparison:
+    """Compare a column's value with an earlier fingerprint, except for its shared objects."""
+    if before is None:
+        return Comparison.UNKNOWN
+    value = state.dict[name]
+    loaded = _load_again(state, name)
+    own_parts = parts_of(value)
+    if own_parts.keys().isdisjoint(parts_of(loaded)):
+        return compare(value, before)
+    try:
+        earlier = _with_shared_parts(value_of(before), value, loaded, set())
+    except Exception:  # noqa: BLE001  # some shared objects cannot be unpickled, such as lazy text
+        earlier = loaded
+    return compare(value, fingerprint(earlier))
 
 
 def own_copy(state: State, name: str) -> object:
-    """Return a column's value as an object that no other row has."""
+    """Copy a value that SQLAlchemy has assigned to many instances, except for shared objects."""
     value = state.dict[name]
+    shared: dict[int, object] = {}
     if may_share(state, name):
-        loaded = load_again(state, name)
-        return value if loaded is NOT_LOADED else loaded
+        latest = _latest_copied(state.mapper.column_attrs[name].columns[0])
+        original, shared = latest[0]
+        if original is not value:
+            shared = parts_of(_load_again(state, name))
+            latest[0] = value, shared
     with contextlib.suppress(Exception):  # copying runs the code of the value's class
-        return copy.deepcopy(value)
+        return copy.deepcopy(value, dict(shared))
     return value
 
 
-def _classes_in(value: object) -> frozenset[type]:
-    return frozenset(map(type, parts_of(value).values()))
-
-
 @functools.lru_cache(maxsize=1000)
-def _known_to_share_nothing(_column: object) -> set[frozenset[type]]:
-    """Return the combinations of classes for which a column needs no further query."""
-    return set()
+def _latest_copied(_column: object) -> list[tuple[object, dict[int, object]]]:
+    """Hold a column's latest value with the parts of a loaded one, to save a query for each row."""
+    return [(None, {})]
+
+
+def _load_again(state: State, name: str) -> object:
+    """Return a new instance of a column's stored value, or ``None`` if it has no row."""
+    mapper = state.mapper
+    column = mapper.column_attrs[name].columns[0]
+    # During an INSERT, the table of a subclass has no row yet.
+    owners = [owner for owner in mapper.iterate_to_root() if owner.local_table is column.table]
+    key = state.identity or mapper.primary_key_from_instance(state.obj())
+    query = (
+        sa.select(column)
+        .select_from((owners or [mapper])[-1].persist_selectable)
+        .where(*(part == value for part, value in zip(mapper.primary_key, key, strict=True)))
+    )
+    if state.session is None:
+        return None
+    as_write = {"mapper": mapper, "clause": sa.update(mapper)}
+    connection = state.session.connection(bind_arguments=as_write)
+    return connection.scalar(query, execution_options=UNCACHED)
+
+
+def _with_shared_parts(earlier: object, value: object, loaded: object, seen: set[int]) -> object:
+    """Put each object that ``value`` and ``loaded`` have in the same place into ``earlier``."""
+    if value is None or isinstance(value, IMMUTABLE) or id(earlier) in seen or earlier is value:
+        return earlier
+    if value is loaded:
+        return value
+    seen.add(id(earlier))
+    fields = _fields_of(value)
+    loaded_fields = _fields_of(loaded)
+    for key, field in _fields_of(earlier).items():
+        if key in fields and key in loaded_fields:
+            replaced = _with_shared_parts(field, fields[key], loaded_fields[key], seen)
+            if replaced is not field and isinstance(earlier, dict | list):
+                earlier[key] = replaced
+            elif replaced is not field:
+                object.__setattr__(earlier, key, replaced)  # its class may be frozen
+    return earlier
+
+
+def _fields_of(value: object) -> dict[Any, object]:
+    if isinstance(value, dict):
+        return dict(value)
+    if isinstance(value, list):
+        return dict(enumerate(value))
+    state: Any = object.__getstate__(value)
+    attributes, slots = state if isinstance(state, tuple) else (state, None)
+    return {**(attributes or {}), **(slots or {})}

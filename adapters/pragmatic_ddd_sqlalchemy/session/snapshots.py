@@ -41,10 +41,10 @@ from pragmatic_ddd_sqlalchemy.session.fingerprints import (
 from pragmatic_ddd_sqlalchemy.session.ownership.transaction import restore_row
 from pragmatic_ddd_sqlalchemy.session.savepoints import State
 from pragmatic_ddd_sqlalchemy.session.shared_objects import (
-    NOT_LOADED,
-    load_again,
+    compare_own_parts,
     may_share,
     own_copy,
+    variants_of,
 )
 from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
@@ -66,18 +66,34 @@ class MutableAttributes:
     columns: Sequence[str]
     composites: Mapping[str, Sequence[str]]
 
-    def flag_changes(self, state: State) -> list[str]:
-        """Make the next flush write what has changed. Return the columns that may have changed."""
+    def flag_changes(self, state: State, *, may_query: bool) -> list[str]:
+        """Make the next flush write what has changed. Return the columns that may have changed.
+
+        Outside a flush, a query could interrupt a streamed result, or block an event loop.
+        """
         self.copy_composites(state)
         unknown = []
         for name, comparison in self._differences(state):
-            if may_share(state, name) and not self._differs_from_row(state, name):
-                continue
-            if comparison is Comparison.CHANGED:
-                attributes.flag_modified(state.obj(), name)
-            else:
+            if comparison is Comparison.UNKNOWN:
                 unknown.append(name)
+            elif may_query or not may_share(state, name):
+                unknown += self.flag_column(state, name, if_unknown=False)
+            else:
+                attributes.flag_dirty(state.obj())  # the next flush decides
         return unknown
+
+    def flag_column(self, state: State, name: str, *, if_unknown: bool) -> list[str]:
+        """Flag a column that differs, unless only in a shared object. Return it if undecided."""
+        comparison = Comparison.CHANGED
+        if may_share(state, name):
+            comparison = compare_own_parts(state, name, snapshots_of(state).get(name))
+        if comparison is Comparison.SAME:
+            self._remember(state, names=[name])
+        elif comparison is Comparison.CHANGED or if_unknown:
+            attributes.flag_modified(state.obj(), name)
+        else:
+            return [name]
+        return []
 
     def differing_columns(self, state: State) -> list[str]:
         """Return the columns that have, or may have, a change that SQLAlchemy does not know."""
@@ -122,28 +138,13 @@ class MutableAttributes:
             listeners["before_update"] = self._before_write
             sa.event.listen(mapper, "refresh", self._before_refresh, raw=True, insert=True)
         # These run before the listeners of Mutable types, whose copies are shallow.
-        sa.event.listen(mapper, "refresh_flush", self._copy_values, raw=True, insert=True)
+        sa.event.listen(mapper, "refresh_flush", self._copy_defaults, raw=True, insert=True)
         sa.event.listen(mapper, "refresh", self._copy_updated_values, raw=True, insert=True)
         for event_name, listener in listeners.items():
             sa.event.listen(mapper, event_name, listener, raw=True)
         for composite in self.composites:
             on_assignment = functools.partial(_remember_composite, composite)
             sa.event.listen(getattr(mapper.class_, composite), "set", on_assignment, raw=True)
-
-    def _differs_from_row(self, state: State, name: str) -> bool:
-        """Compare a value with a newly loaded one, in which any shared object looks the same."""
-        current = fingerprint(state.dict[name])
-        if current is None:
-            return True
-        stored = load_again(state, name)
-        if stored is NOT_LOADED:
-            if state.persistent:
-                attributes.flag_dirty(state.obj())  # the next flush can load it
-            return False
-        if compare(state.dict[name], fingerprint(stored)) is not Comparison.SAME:
-            return True
-        self._remember(state, names=[name])
-        return False
 
     def _differences(self, state: State) -> Iterator[tuple[str, Comparison]]:
         if state.key is None:  # its INSERT writes the final values
@@ -186,18 +187,24 @@ class MutableAttributes:
             if not names or composite in names or any(name in names for name in columns):
                 _remember_composite(composite, state, values.get(composite))
 
-    def _copy_values(self, state: State, _: object, names: Collection[str] | None) -> None:
+    def _copy_defaults(self, state: State, _: object, names: Collection[str] | None) -> None:
         """A flush assigns one default object to all instances."""
-        for name in self.columns:
-            if name in (names or ()) and _is_mutable(state.dict.get(name)):
+        for name in set(self.columns).intersection(names or ()):
+            column = state.mapper.column_attrs[name].columns[0]
+            value = state.dict.get(name)
+            defaults = [
+                getattr(default, "arg", None) for default in (column.default, column.onupdate)
+            ]
+            if _is_mutable(value) and any(value is default for default in defaults):
                 state.dict[name] = own_copy(state, name)
 
     def _copy_updated_values(
         self, state: State, context: object, names: Collection[str] | None
     ) -> None:
         """An ORM UPDATE assigns one value to all matched instances. It has no query context."""
-        if context is None:
-            self._copy_values(state, context, names)
+        for name in set(self.columns).intersection(names or ()) if context is None else ():
+            if _is_mutable(state.dict.get(name)):
+                state.dict[name] = own_copy(state, name)
 
     def _before_refresh(self, state: State, _: object, names: Collection[str] | None) -> None:
         if names is not None and not names:  # an eager query has met the object again
@@ -321,7 +328,7 @@ def _note_streaming(state: State, context: QueryContext | None) -> None:
     if getattr(context, "yield_per", None):  # merge() passes no context
         work = getattr(state.session, "outbox_work", None)
         if work is not None:
-            work.mutations.start_streaming()
+            work.mutations.note_streamed(state)
 
 
 def _find_mutable_attributes(mapper: Mapper[Any]) -> MutableAttributes | None:
@@ -342,8 +349,7 @@ def _is_mutable_column(column: object) -> bool:
 
 
 def _loads_mutable_values(column_type: sa.types.TypeEngine[Any]) -> bool:
-    variants: Mapping[str, Any] = column_type._variant_mapping  # noqa: SLF001  # no public name
-    if any(map(_loads_mutable_values, variants.values())):
+    if any(map(_loads_mutable_values, variants_of(column_type))):
         return True
     if isinstance(column_type, _IMMUTABLE_COLUMN_TYPES):
         return False

@@ -25,7 +25,11 @@ from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
-from pragmatic_ddd_sqlalchemy.session.children import forget_mappings, has_children
+from pragmatic_ddd_sqlalchemy.session.children import (
+    forget_mappings,
+    has_children,
+    report_repetition,
+)
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
 
@@ -49,6 +53,7 @@ def track_writes() -> None:
     for name, listener in listeners.items():
         event.listen(AggregateRoot, name, listener, propagate=True)
     event.listen(Mapper, "after_configured", forget_mappings)
+    report_repetition()
 
 
 @functools.lru_cache(maxsize=1000)
@@ -242,7 +247,7 @@ def _check_version_to_delete(connection: Connection, state: State) -> None:
     """With asyncpg, SQLAlchemy ignores a conflict if a flush deletes several rows of a table."""
     query = _version_query(state)
     loaded = _committed_version(state.mapper, state)
-    if query is None or loaded is None:
+    if query is None or loaded is None or not state.mapper.base_mapper.confirm_deleted_rows:
         return
     if connection.scalar(query.with_for_update()) != loaded:
         raise StaleDataError(

@@ -40,7 +40,6 @@ class Claim:
         earlier = [known for known in self.parents if known is not parent]
         self.parents = [*earlier, parent]
         self.was_received = True
-        self.caused_deletion = False
 
 
 @attrs.frozen(eq=False)

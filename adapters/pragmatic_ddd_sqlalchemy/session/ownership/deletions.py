@@ -5,6 +5,7 @@ program may add the object again afterwards. Such a flush therefore reads the ro
 later one inserts them again.
 """
 
+import contextlib
 import copy
 import functools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -41,7 +42,6 @@ class Deletions:
         explicit: What the program has deleted itself. A stale list does not keep it.
         orphans: What the running flush deletes for lack of a parent. As in SQLAlchemy, it is not
             in ``Session.deleted``.
-        expunged: Stored children that have left the session only because their new parent has.
         postponed: The orphans that other rows still refer to.
         may_postpone: Whether the running flush precedes a query.
         restoring: The objects whose rows the next flush inserts again, each with its parents.
@@ -51,7 +51,6 @@ class Deletions:
     stack: FrameStack
     explicit: set[State] = attrs.field(factory=set)
     orphans: dict[State, object] = attrs.field(factory=dict)
-    expunged: dict[State, object] = attrs.field(factory=dict)
     postponed: dict[Link, object] = attrs.field(factory=dict)
     may_postpone: bool = False
     restoring: dict[State, _Parents] = attrs.field(factory=dict)
@@ -67,8 +66,6 @@ class Deletions:
 
     def delete_orphan(self, child: object) -> dict[State, object]:
         """Delete a child that has no parent, and return its descendants."""
-        if instance_state(child).detached:
-            Session.add(self.session, child)
         for state in _with_cascade(instance_state(child)):
             if state.persistent:
                 self.orphans[state] = state.obj()
@@ -166,7 +163,6 @@ class Deletions:
         self._followers = {
             state: found for state, found in self._followers.items() if state.deleted
         }
-        self.expunged.clear()
         self.postponed.clear()
         self.restoring.clear()
 
@@ -305,16 +301,30 @@ def _new_key(state: State) -> object:
 
 
 def _reset_omitted_columns(state: State) -> None:
-    """Keep the replaced object's values out of the columns that its replacement does not set."""
+    """Give a replacement the defaults of an INSERT, or it would keep the old row's values."""
     for prop in state.mapper.column_attrs:
         column = prop.columns[0]
         is_plain = isinstance(column, sa.Column) and column is not state.mapper.version_id_col
-        if not is_plain or prop.key in state.dict or column.server_default is not None:
-            continue
-        if column.default is None and column.nullable:
-            attributes.set_attribute(state.obj(), prop.key, None)
-        elif isinstance(column.default, sa.ColumnDefault) and column.default.is_scalar:
-            attributes.set_attribute(state.obj(), prop.key, copy.deepcopy(column.default.arg))
+        if is_plain and prop.key not in state.dict:
+            with contextlib.suppress(LookupError):
+                attributes.set_attribute(state.obj(), prop.key, _default_of(column))
+
+
+def _default_of(column: Any) -> object:  # noqa: ANN401  # a Column, with any kind of default
+    """Raise ``LookupError`` if only an INSERT could produce the default."""
+    default = column.default
+    if isinstance(default, sa.ColumnDefault) and default.is_callable:
+        with contextlib.suppress(AttributeError):  # it needs the context of the statement
+            return default.arg(None)
+    elif isinstance(default, sa.ColumnDefault):
+        return copy.deepcopy(default.arg) if default.is_scalar else default.arg
+    elif isinstance(column.server_default, sa.DefaultClause):
+        expression = column.server_default.arg
+        is_text = isinstance(expression, str)
+        return sa.literal(expression, sa.String, literal_execute=True) if is_text else expression
+    elif default is None and column.server_default is None and column.nullable:
+        return None
+    raise LookupError(column)
 
 
 def _unique_values(state: State, *, stored: bool) -> Iterator[tuple[object, str]]:

@@ -163,12 +163,15 @@ class Repair:
         receivers = self._received.setdefault(link, [])
         receivers.append(parent.obj())
         claim = self._claim(child, relationship)
-        claim.receive(parent.obj())
+        is_added = child in self._contents_of(parent, relationship).added
+        if is_added or parent not in map(instance_state, claim.parents):
+            claim.receive(parent.obj())
+        claim.caused_deletion = False
         for receiver in receivers:  # the session does not keep the order of changes
-            if instance_state(receiver) is _last_parent(child, relationship):
+            if is_added and instance_state(receiver) is _last_parent(child, relationship):
                 claim.receive(receiver)
         self.deletions.postponed.pop(link, None)
-        if child.deleted and child in self._contents_of(parent, relationship).added:
+        if child.deleted and is_added:
             self.deletions.explicit.discard(child)  # this list is newer than the deletion
 
     def _claim(self, child: State, relationship: Relationship) -> Claim:
@@ -230,7 +233,7 @@ class Repair:
             is_orphan = lost[0] in self._removed or lost[0] in self.deletions.postponed
             is_postponed = is_orphan and self._is_stored(state) and self.deletions.postpone(lost[0])
             return _Outcome.POSTPONED if is_postponed else _Outcome.DELETED
-        if is_attached or is_received or state in self.deletions.expunged:
+        if is_attached or is_received:
             return _Outcome.KEPT
         return _Outcome.DELETED
 

@@ -18,16 +18,15 @@ from sqlalchemy.orm import ONETOMANY, Mapper, Session, SessionTransaction, attri
 from sqlalchemy.sql.compiler import SQLCompiler
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.session.loading import MAX_KEYS
+from pragmatic_ddd_sqlalchemy.session.loading import MAX_KEYS, UNCACHED
 from pragmatic_ddd_sqlalchemy.session.savepoints import State
 
 Column = sa.Column[Any]
 _Key = tuple[Any, ...]
 _RowId = tuple[sa.Table, object]
 
-# For each engine's dialect, the tables that are known to exist, and to be declared completely.
+# For each engine's dialect, the tables that are known to exist.
 _existing: "WeakKeyDictionary[sa.Dialect, set[sa.Table]]" = WeakKeyDictionary()
-_complete: "WeakKeyDictionary[sa.Dialect, set[sa.Table]]" = WeakKeyDictionary()
 
 
 class _Effect(enum.Enum):
@@ -73,6 +72,7 @@ class SavedRows:
     _copies: dict[State, _Copy] = attrs.field(factory=dict)
     # The objects that a row needs: its own, or those whose deletion has removed it.
     _needs: dict[_RowId, set[State]] = attrs.field(factory=lambda: defaultdict(set))
+    _checked: set[sa.Table] = attrs.field(factory=set)
 
     def __contains__(self, state: State) -> bool:
         return state in self._copies
@@ -122,7 +122,7 @@ class SavedRows:
         """
         copy = self._copies[state]
         for row in copy.rows:
-            _check_complete(connection, row.table, state.mapper)
+            self._check_once(connection, row.table, state.mapper)
             _insert(connection, [row], _changed_columns(state, row.table))
         for column in state.mapper.primary_key:  # the row has the new key already
             name = state.mapper.get_property_by_column(column).key
@@ -132,8 +132,16 @@ class SavedRows:
             if rows and effect is _Effect.CLEARS_KEY:
                 _set_key(connection, constraint, rows)
             elif rows:
-                _check_complete(connection, constraint.table, None)
+                self._check_once(connection, constraint.table, None)
                 _insert(connection, _missing(connection, constraint, rows), {})
+
+    def _check_once(
+        self, connection: sa.Connection, table: sa.Table, mapper: Mapper[Any] | None
+    ) -> None:
+        # Not once for each process, because a migration can add a table while it runs.
+        if table not in self._checked:
+            _check_complete(connection, table, mapper)
+            self._checked.add(table)
 
     def _save_dependents(
         self,
@@ -192,7 +200,9 @@ def _referring_keys(
     )
     columns = _key_columns(constraint.referred_table, mapper)
     for matches in _in_batches(columns, [cast("_Key", state.identity) for state in states]):
-        rows = connection.execute(query.where(matches).limit(limit)).all()
+        rows = connection.execute(
+            query.where(matches).limit(limit), execution_options=UNCACHED
+        ).all()
         yield from map(tuple, rows)
 
 
@@ -346,7 +356,7 @@ def _read(
     end = start + len(columns)
     rows = []
     for matches in _in_batches(by, list(keys)):
-        for result in connection.execute(query.where(matches)):
+        for result in connection.execute(query.where(matches), execution_options=UNCACHED):
             values = dict(zip(columns, result[start:end], strict=True))
             for column, has_value in zip(json_columns, result[end:], strict=True):
                 if has_value and values[column] is None:
@@ -412,7 +422,7 @@ def _insert(
         {name: changed.get(column, row.values[column]) for column, name in names.items()}
         for row in rows
     ]
-    connection.execute(insert.values(values).inline(), parameters)
+    connection.execute(insert.values(values).inline(), parameters, execution_options=UNCACHED)
 
 
 def _set_key(
@@ -427,14 +437,12 @@ def _set_key(
         for column in constraint.columns:
             values[column] = sa.literal(row.values[column], _stored_type(connection, column))
         is_row = sa.tuple_(*table.primary_key).in_([row.key])
-        connection.execute(sa.update(table).where(is_row, is_cleared).values(values))
+        statement = sa.update(table).where(is_row, is_cleared).values(values)
+        connection.execute(statement, execution_options=UNCACHED)
 
 
 def _check_complete(connection: sa.Connection, table: sa.Table, mapper: Mapper[Any] | None) -> None:
     """Reject a restoration that would lose what the metadata does not declare."""
-    complete = _complete.setdefault(connection.dialect, set())
-    if table in complete:
-        return
     inspector = sa.inspect(connection)
     schema = connection.schema_for_object(table)
     declared = {column.name.lower() for column in table.columns}
@@ -458,8 +466,7 @@ def _check_complete(connection: sa.Connection, table: sa.Table, mapper: Mapper[A
                 unknown.append(f"the foreign key from {name} with its ondelete")
     if unknown:
         raise UnitOfWorkError(
-            f"a flush has deleted a row of {table.name} that was added again later, but its data "
-            f"could not be saved: declare {unknown[0]} in the metadata, or run no query between "
-            "removing the object and adding it"
+            f"a query has deleted a removed row of {table.name}, which cannot be restored with all "
+            f"its data: declare {unknown[0]} in the metadata, or run no query between removing "
+            "the object and adding it again"
         )
-    complete.add(table)

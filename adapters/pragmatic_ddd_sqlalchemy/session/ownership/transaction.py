@@ -60,6 +60,7 @@ class Ownership:
     _removed: dict[State, AggregateRoot] = attrs.field(factory=dict)
     _to_delete: dict[State, None] = attrs.field(factory=dict)  # an ordered set
     _added_again: dict[State, object] = attrs.field(factory=dict)
+    _expunged: dict[State, object] = attrs.field(factory=dict)
     _leaving: dict[Link, State] = attrs.field(factory=dict)
     _repairs: list[Repair] = attrs.field(factory=list)
 
@@ -146,7 +147,7 @@ class Ownership:
         if state.pending and self._covers_object(state):
             for child, _, child_state, _ in state.mapper.cascade_iterator("expunge", state):
                 if child_state.persistent and parent_links(child_state.mapper):
-                    self.deletions.expunged[child_state] = child
+                    self._expunged[child_state] = child
 
     # Flushing
 
@@ -217,8 +218,12 @@ class Ownership:
         orphans = [
             child for (state, _), child in self.deletions.postponed.items() if state.modified
         ]
-        repair.run([*orphans, *self.deletions.expunged.values()])
-        self.deletions.expunged.clear()
+        expunged = list(self._expunged.values())
+        self._expunged.clear()
+        for child in expunged:
+            if instance_state(child).detached:
+                Session.add(self.session, child)
+        repair.run([*orphans, *expunged])
         return repair.moved
 
     def prepare_deletions(self, flush: UOWTransaction) -> None:
@@ -252,6 +257,7 @@ class Ownership:
         self._added_again.clear()
         self._to_delete.clear()
         self._leaving.clear()
+        self._expunged.clear()
         for state in map(instance_state, self.session.identity_map.values()):
             for link in parent_links(state.mapper):
                 state.parents.pop(id(link.relationship), None)
@@ -277,7 +283,8 @@ class Ownership:
         self._added_again = {}
         keys = [state.key for state in added if state.deleted and state.key is not None]
         if any(key in self.session.identity_map for key in keys):
-            self._flush_once(flush)  # this deletes the object that has replaced it
+            self._delete_removed(list(self._to_delete))  # an object has replaced it
+            self._flush_once(flush)
         for instance in added.values():
             self.deletions.restore(instance)
 

@@ -1,5 +1,6 @@
 """Reading never writes, and no value is shared between rows."""
 
+import functools
 import gc
 import weakref
 
@@ -9,6 +10,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.mutable import Mutable, MutableDict
 
 from pragmatic_ddd import invariant
+from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Versioned
 from tests.adapters.sqlalchemy.statements import statements_of
 
@@ -43,6 +45,10 @@ class PasswordType(sa.TypeDecorator):
     impl = sa.String(40)
     cache_ok = True
 
+    def __init__(self, labels):
+        super().__init__()
+        self.labels = labels
+
     def process_bind_param(self, value, dialect):
         return " ".join(value.hints.words)
 
@@ -56,6 +62,10 @@ class Settings(Mutable, dict):
     @classmethod
     def coerce(cls, _key, value):
         return cls(value)
+
+    @functools.cached_property
+    def word_count(self):
+        return len(self["words"])
 
 
 class JsonByDialect(sa.TypeDecorator):
@@ -80,7 +90,9 @@ class Device(Base):
 class User(Base, Versioned, AggregateRoot, name="shared.user"):
     __tablename__ = "users"
     id = orm.mapped_column(sa.Integer, primary_key=True)
-    password = orm.mapped_column(PasswordType, default=Password("old", HASHER))
+    password = orm.mapped_column(
+        PasswordType(labels=["unhashable"]), default=Password("old", HASHER)
+    )
     hints = orm.mapped_column(sa.PickleType, default=Hints([]))
     settings = orm.mapped_column(Settings.as_mutable(sa.JSON()), default=lambda: {"words": []})
     groups = orm.mapped_column(MutableDict.as_mutable(sa.JSON()), default=dict)
@@ -133,6 +145,55 @@ def test_a_change_in_a_shared_object_writes_no_column(app, has_event):
 
     updates = [text.partition(" WHERE")[0] for text in statements if text.startswith("UPDATE")]
     assert updates == (["UPDATE users SET version=?"] if has_event else [])
+
+
+def test_a_change_in_a_shared_object_that_cannot_be_unpickled_writes_nothing(app, monkeypatch):
+    monkeypatch.setattr(Hasher, "__setstate__", None, raising=False)
+    with app.unit_of_work() as work:
+        user = work.get(User, 1)
+        user.password.verify()
+        work.commit()
+
+    assert user.version == 1
+
+
+def test_reading_a_cached_property_of_a_mutable_writes_nothing(app):
+    with app.unit_of_work() as work:
+        user = work.get(User, 1)
+        assert user.settings.word_count == 0
+        work.commit()
+
+    assert user.version == 1
+
+
+def test_reading_does_not_overwrite_a_concurrent_change(app):
+    with app.unit_of_work() as work:
+        work.get(User, 1).password.verify()
+        with app.engine.begin() as rival:
+            rival.exec_driver_sql("UPDATE users SET password = 'new'")
+        work.commit()
+
+    assert has_word(app, LISTS["ordinary object"]) == [True]
+
+
+def test_the_same_change_by_another_transaction_is_a_conflict(app):
+    with app.unit_of_work() as first, app.unit_of_work() as second:
+        for work in (first, second):
+            work.get(User, 1).password.hints.words.append("new")
+        first.commit()
+        with pytest.raises(ConcurrencyError):
+            second.commit()
+
+
+def test_collecting_an_event_sends_no_query(app):
+    with app.unit_of_work() as work:
+        user = work.get(User, 1)
+        user.password.hints.words.append("new")
+        with statements_of(app.engine) as statements:
+            user.collect_event(LoggedIn(aggregate_id=user.id))
+        work.commit()
+
+    assert (statements, has_word(app, LISTS["ordinary object"])) == ([], [True])
 
 
 @pytest.mark.parametrize("kind", LISTS)

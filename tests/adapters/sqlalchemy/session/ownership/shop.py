@@ -51,6 +51,8 @@ class Line(Base):
     sku: orm.Mapped[str]
     remark: orm.Mapped[str | None]
     secret: orm.Mapped[str | None] = orm.mapped_column(Hashed)
+    colour: orm.Mapped[str] = orm.mapped_column(default=lambda: "white")
+    discount: orm.Mapped[int] = orm.mapped_column(server_default="0")
     weight: orm.Mapped[float | None] = orm.mapped_column(sa.Float)
     notes: orm.Mapped[list | None] = orm.mapped_column(sa.JSON)
     sku_length: orm.Mapped[int | None] = orm.mapped_column(
@@ -128,6 +130,8 @@ class Shop:
 
     def fill(self):
         cup = Line(id="cup", sku="cup", secret="s", remark="fragile", notes=[], label=Label(id=1))
+        cup.colour = "red"
+        cup.discount = 50
         cup.weight = 1234567.0
         cup.options = [Option(name="wrap")]
         cup.tags = [Tag(id=1)]

@@ -98,8 +98,7 @@ def test_such_a_child_is_deleted_once_nothing_requires_it(shop):
     assert shop.owners() == {"cup": "a", "tea": "b"}
 
 
-def test_a_child_does_not_come_back_without_rows_that_the_metadata_omits(any_shop, monkeypatch):
-    monkeypatch.setattr(saved_rows, "_complete", {})
+def test_a_child_does_not_come_back_without_rows_that_the_metadata_omits(any_shop):
     metadata = sa.MetaData()
     line_id = sa.Column("line_id", sa.String(40), sa.ForeignKey(Line.id, ondelete="CASCADE"))
     photos = sa.Table("photos", metadata, line_id)
@@ -213,6 +212,19 @@ def test_removing_several_aggregates_on_asyncpg_detects_a_conflict(empty_shop_on
 
     with pytest.raises(ConcurrencyError):
         asyncio.run(run())
+
+    assert shop.owners() == UNCHANGED
+
+
+def test_a_replacement_can_be_undone_across_queries(shop):
+    with shop.app.unit_of_work() as work:
+        original = work.get(Order, "a")
+        replacement = Order(id="a")
+        for removed, added in [(original, replacement), (replacement, original)]:
+            work.remove(removed)
+            work.add(added)
+            assert order_ids(work.session) == ["a", "b"]
+        work.commit()
 
     assert shop.owners() == UNCHANGED
 

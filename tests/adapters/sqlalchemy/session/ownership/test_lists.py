@@ -162,12 +162,23 @@ def test_a_child_replaces_one_with_the_same_unique_key_and_takes_its_children(an
     assert any_shop.select(Option.name, Option.line_id) == [("wrap", "mug")]
 
 
-def test_a_replacement_with_the_same_id_keeps_no_column_of_the_old_child(shop):
-    with shop.app.unit_of_work() as work:
+def test_a_replacement_with_the_same_id_keeps_no_column_of_the_old_child(any_shop):
+    with any_shop.app.unit_of_work() as work:
         work.get(Order, "a").lines[0] = Line(id="cup", sku="mug")
         work.commit()
 
-    assert shop.select(Line.id, Line.sku, Line.remark)[0] == ("cup", "mug", None)
+    stored = any_shop.select(Line.id, Line.sku, Line.remark, Line.colour, Line.discount)
+    assert stored[0] == ("cup", "mug", None, "white", 0)
+
+
+def test_a_replacement_can_be_removed_with_the_children_that_it_took_over(shop):
+    with shop.app.unit_of_work() as work:
+        lines = work.get(Order, "a").lines
+        lines[0] = Line(id="mug", sku="mug", options=list(lines[0].options))
+        del lines[0]
+        work.commit()
+
+    assert (shop.owners(), shop.select(Option.name)) == ({"pot": "a", "tea": "b"}, [])
 
 
 def test_a_single_child_that_is_not_loaded_can_be_replaced(shop):
