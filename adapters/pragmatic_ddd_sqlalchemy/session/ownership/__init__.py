@@ -6,6 +6,7 @@ last event that the child saw. Here, the lists of the surviving parents decide::
 
     claims.py        which parents have listed a child; the commit leaves it with one, or raises
     repair.py        each flush keeps the children that a surviving parent lists, and no others
+    removals.py      when the rows of a removed aggregate are deleted
     deletions.py     what a flush has deleted comes back if the program adds it again
     saved_rows.py    the rows that such a deletion has removed
     transaction.py   the calls through which a session uses these

@@ -40,6 +40,7 @@ class Deletions:
         session: The session.
         stack: The state of its transaction.
         explicit: What the program has deleted itself. A stale list does not keep it.
+        added_again: What it has added again since the last flush.
         orphans: What the running flush deletes for lack of a parent. As in SQLAlchemy, it is not
             in ``Session.deleted``.
         postponed: The orphans that other rows still refer to.
@@ -50,6 +51,7 @@ class Deletions:
     session: Session
     stack: FrameStack
     explicit: set[State] = attrs.field(factory=set)
+    added_again: dict[State, object] = attrs.field(factory=dict)
     orphans: dict[State, object] = attrs.field(factory=dict)
     postponed: dict[Link, object] = attrs.field(factory=dict)
     may_postpone: bool = False
@@ -163,6 +165,7 @@ class Deletions:
         self._followers = {
             state: found for state, found in self._followers.items() if state.deleted
         }
+        self.added_again.clear()
         self.postponed.clear()
         self.restoring.clear()
 

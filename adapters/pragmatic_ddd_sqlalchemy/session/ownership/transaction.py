@@ -1,31 +1,25 @@
 """The calls through which a session makes the rows of one transaction follow its objects."""
 
-import functools
-from collections.abc import Callable, Collection, Iterator
-from typing import Any, cast
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import (
     Mapper,
-    ORMExecuteState,
     Session,
     UOWTransaction,
     attributes,
-    class_mapper,
 )
 from sqlalchemy.orm.attributes import instance_state
-from sqlalchemy.sql import visitors
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.session.children import (
     Relationship,
-    child_classes,
     child_lists,
     loaded_members,
     parent_links,
 )
-from pragmatic_ddd_sqlalchemy.session.loading import load_whole
 from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
     Claim,
     Decision,
@@ -33,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
     check_listed_once,
 )
 from pragmatic_ddd_sqlalchemy.session.ownership.deletions import Deletions
+from pragmatic_ddd_sqlalchemy.session.ownership.removals import Removals
 from pragmatic_ddd_sqlalchemy.session.ownership.repair import Repair
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, ListOfParent, State
 
@@ -46,20 +41,17 @@ class Ownership:
         stack: The state of its transaction.
         covers_class: Returns whether the rule applies to a class of roots or children.
         deletions: The deletions of the transaction.
+        removals: The aggregates that a unit of work has removed.
     """
 
     session: Session
     stack: FrameStack
     covers_class: Callable[[type], bool]
     deletions: Deletions = attrs.field()
+    removals: Removals = attrs.field()
     _is_autoflush: bool = False
     _is_flushing: bool = False
-    _is_getting: bool = False
-    _is_querying: bool = False
     _claims: dict[Link, Claim] = attrs.field(factory=dict)
-    _removed: dict[State, AggregateRoot] = attrs.field(factory=dict)
-    _to_delete: dict[State, None] = attrs.field(factory=dict)  # an ordered set
-    _added_again: dict[State, object] = attrs.field(factory=dict)
     _expunged: dict[State, object] = attrs.field(factory=dict)
     _leaving: dict[Link, State] = attrs.field(factory=dict)
     _repairs: list[Repair] = attrs.field(factory=list)
@@ -68,62 +60,20 @@ class Ownership:
     def _no_deletions(self) -> Deletions:
         return Deletions(self.session, self.stack)
 
-    # Removing and adding
+    @removals.default
+    def _no_removals(self) -> Removals:
+        return Removals(self.session, self.deletions)
 
-    def remove(self, root: AggregateRoot) -> None:
-        """Delete an aggregate before the next query. It runs no SQL, so async code can call it."""
-        if not sa.event.contains(self.session, "do_orm_execute", _note_statement):
-            sa.event.listen(self.session, "do_orm_execute", _note_statement)
-        state = instance_state(root)
-        self._set_removed(state, root)
-        self._to_delete[state] = None
-        self._added_again.pop(state, None)
-
-    def delay_removal(self, root: AggregateRoot) -> None:
-        """Leave the deletion of a removed aggregate to ``finish_removal``."""
-        self._to_delete.pop(instance_state(root), None)
-
-    def finish_removal(self, root: AggregateRoot) -> None:
-        """Delete a removed aggregate with the next flush, unless it was added again."""
-        state = instance_state(root)
-        self._to_delete.pop(state, None)
-        if state in self._removed and not state.deleted:
-            self._set_removed(state, None)
-            with self.session.no_autoflush:  # this loads the children; a replacement must wait
-                self.session.delete(root)
-
-    def is_removed(self, instance: object) -> bool:
-        """Return whether the program has removed an aggregate, and has not added it again."""
-        state = instance_state(instance)
-        if state in self._added_again or not isinstance(instance, AggregateRoot):
-            return False
-        return state.deleted or state in self._removed or state in self.deletions.explicit
+    # The calls of the program
 
     def get(self, load: Callable[[], object]) -> object:
-        """Run ``Session.get``, which finds no removed aggregate without having to delete it."""
-        if self._is_flushing:  # a listener may need what is being deleted
-            return load()
-        was_getting = self._is_getting
-        self._is_getting = True
-        try:
-            found = load()
-        finally:
-            self._is_getting = was_getting
-        is_removed = found is not None and self.is_removed(found)
-        return self._replacement_of(instance_state(found)) if is_removed else found
-
-    def _replacement_of(self, state: State) -> object:
-        for instance in self.session.new:
-            mapper = instance_state(instance).mapper
-            is_related = mapper.common_parent(state.mapper)
-            if is_related and tuple(mapper.primary_key_from_instance(instance)) == state.identity:
-                return instance
-        return None
+        """Run ``Session.get``. During a flush, a listener may need what is being deleted."""
+        return load() if self._is_flushing else self.removals.get(load)
 
     def note_deleted(self, instance: object) -> None:
         """Record a call of ``Session.delete``."""
         state = instance_state(instance)
-        self._added_again.pop(state, None)
+        self.deletions.added_again.pop(state, None)
         is_marked = state in self.session._deleted  # noqa: SLF001  # the public name copies it
         if (is_marked or state.deleted) and self._covers_object(state):  # or it is a soft delete
             self.deletions.note_explicit(instance)
@@ -136,10 +86,9 @@ class Ownership:
             for link in parent_links(state.mapper)
             for name in link.key_names
         )
-        if state in self._removed:
-            self._set_removed(state, None)
+        self.removals.cancel(state)
         if is_reassigned or state in self.deletions.explicit:
-            self._added_again[state] = instance
+            self.deletions.added_again[state] = instance
 
     def note_expunging(self, instance: object) -> None:
         """Record the stored children that leave the session only because their new parent does."""
@@ -151,36 +100,18 @@ class Ownership:
 
     # Flushing
 
-    def note_statement(self, statement: ORMExecuteState) -> None:
-        """Record whether the removed aggregates must be deleted before a statement runs.
-
-        They are kept as long as possible, because the program may still read them.
-        """
-        is_own_load = statement.is_column_load
-        if statement.is_relationship_load:
-            mapper = statement.bind_mapper
-            loads_roots = mapper is not None and issubclass(mapper.class_, AggregateRoot)
-            is_own_load = not loads_roots or statement.lazy_loaded_from in self._removed
-        if is_own_load or self._is_flushing:
-            self._is_querying = False
-        elif self._has_waiting_replacement():
-            self._is_querying = True
-        else:
-            mappers = {state.mapper for state in self._to_delete}
-            self._is_querying = not self._is_getting and _may_read(statement, mappers)
-
     def autoflush(self, autoflush: Callable[[], None]) -> None:
         """Run the session's autoflush."""
         if self._is_flushing:  # a listener runs a query
             return
-        if not self._is_querying and self._has_waiting_replacement():
+        if not self.removals.is_query and self.removals.has_waiting_replacement():
             return
         self._is_autoflush = True
         try:
             autoflush()
         finally:
             self._is_autoflush = False
-            self._is_querying = False
+            self.removals.is_query = False
 
     def flush(self, flush: Callable[[], None]) -> None:
         """Run the session's flush, with the removals and additions that wait for it."""
@@ -194,7 +125,7 @@ class Ownership:
             self._is_flushing = False
 
     def _flush(self, flush: Callable[[], None]) -> None:
-        keeps_removed = self._is_autoflush and not self._is_querying
+        keeps_removed = self._is_autoflush and not self.removals.is_query
         self.deletions.may_postpone = self._is_autoflush
         if not self._is_autoflush:
             for child in self.deletions.postponed.values():
@@ -202,11 +133,13 @@ class Ownership:
         self._find_departed_children()
         postponed_count = len(self.deletions.postponed)
         self._restore_added(flush)
-        referenced = [] if keeps_removed else self._delete_removed(list(self._to_delete))
+        referenced = (
+            [] if keeps_removed else self.removals.delete_unreferenced(self.removals.waiting)
+        )
         self._flush_once(flush)
         if referenced or len(self.deletions.postponed) > postponed_count:
             # That flush may have changed or deleted the rows that referred to them.
-            self._delete_removed(referenced)
+            self.removals.delete_unreferenced(referenced)
             for child in list(self.deletions.postponed.values())[postponed_count:]:
                 attributes.flag_dirty(child)
             self._flush_once(flush)
@@ -254,8 +187,7 @@ class Ownership:
     def roll_back_savepoint(self) -> None:
         """Remove what SQLAlchemy keeps of a savepoint, which expires only modified objects."""
         self.deletions.roll_back_savepoint()
-        self._added_again.clear()
-        self._to_delete.clear()
+        self.removals.waiting.clear()
         self._leaving.clear()
         self._expunged.clear()
         for state in map(instance_state, self.session.identity_map.values()):
@@ -268,40 +200,15 @@ class Ownership:
             for relationship in filter(self._covers, child_lists(parent.mapper)):
                 yield parent, relationship
 
-    def _set_removed(self, state: State, root: AggregateRoot | None) -> None:
-        restore = functools.partial(_assign, self._removed, state, self._removed.get(state))
-        self.stack.top.undo.append(restore)
-        _assign(self._removed, state, root)
-
-    def _has_waiting_replacement(self) -> bool:
-        """Return whether a new aggregate may need the key of one that is not deleted yet."""
-        classes = tuple({state.mapper.base_mapper.class_ for state in self._to_delete})
-        return bool(classes) and any(isinstance(new, classes) for new in self.session.new)
-
     def _restore_added(self, flush: Callable[[], None]) -> None:
-        added = self._added_again
-        self._added_again = {}
+        added = self.deletions.added_again
+        self.deletions.added_again = {}
         keys = [state.key for state in added if state.deleted and state.key is not None]
         if any(key in self.session.identity_map for key in keys):
-            self._delete_removed(list(self._to_delete))  # an object has replaced it
+            self.removals.delete_unreferenced(self.removals.waiting)  # an object has replaced it
             self._flush_once(flush)
         for instance in added.values():
             self.deletions.restore(instance)
-
-    def _delete_removed(self, states: list[State]) -> list[State]:
-        """Mark removed aggregates as deleted, and return those that other rows still refer to.
-
-        Their deletion waits for the commit, because the program may change these rows first.
-        """
-        referenced = []
-        self._to_delete.clear()
-        for state in filter(self._removed.__contains__, states):
-            if state.persistent and self.deletions.would_fail(state):
-                referenced.append(state)
-            else:
-                _load_for_reading(self.session, self._removed[state])
-                self.finish_removal(self._removed[state])
-        return referenced
 
     def _flush_once(self, flush: Callable[[], None]) -> None:
         try:
@@ -342,46 +249,6 @@ class Ownership:
 
 def restore_row(_mapper: Mapper[Any], connection: sa.Connection, state: State) -> None:
     """Insert the row of an object that was added again. A listener for ``before_update``."""
-    if ownership := _ownership_of(state.session):
+    ownership = getattr(getattr(state.session, "outbox_work", None), "ownership", None)
+    if ownership is not None:
         ownership.deletions.restore_row(connection, state)
-
-
-def _note_statement(statement: ORMExecuteState) -> None:
-    if ownership := _ownership_of(statement.session):
-        ownership.note_statement(statement)
-
-
-def _may_read(statement: ORMExecuteState, roots: Collection[Mapper[Any]]) -> bool:
-    """Return whether a statement is a query on a table of these roots or of their children."""
-    clause = statement.statement
-    if not roots or statement.is_insert or statement.is_update or statement.is_delete:
-        return False
-    if isinstance(clause, sa.TextClause):
-        return not clause.text.lstrip().upper().startswith(("INSERT", "UPDATE", "DELETE"))
-    mappers = [*roots, *(class_mapper(cls) for root in roots for cls in child_classes(root))]
-    names = {table.description for mapper in mappers for table in mapper.tables}
-    return any(
-        isinstance(part, sa.TextClause)
-        or getattr(getattr(part, "table", part), "description", None) in names
-        for part in visitors.iterate(cast("sa.ClauseElement", clause))
-    )
-
-
-def _load_for_reading(session: Session, root: AggregateRoot) -> None:
-    """Load what the program could no longer read once a query has deleted the rows."""
-    state = instance_state(root)
-    if state.persistent:
-        load_whole(session, root)
-        if names := state.unloaded.intersection(state.mapper.column_attrs.keys()):
-            session.refresh(root, names)
-
-
-def _ownership_of(session: Session | None) -> Ownership | None:
-    return getattr(getattr(session, "outbox_work", None), "ownership", None)
-
-
-def _assign(roots: dict[State, AggregateRoot], state: State, root: AggregateRoot | None) -> None:
-    if root is None:
-        roots.pop(state, None)
-    else:
-        roots[state] = root

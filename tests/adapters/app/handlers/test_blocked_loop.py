@@ -159,7 +159,8 @@ def test_overlapping_pauses_count_once():
     call.stop_clock(since=time.monotonic() - 100)  # before the call began
     with call.paused():
         stopped = call.remaining_seconds()
-    assert call.remaining_seconds() == stopped <= HOUR.total_seconds()
+    assert call.remaining_seconds() == stopped
+    assert round(stopped, 6) <= HOUR.total_seconds()  # sums of clock readings are inexact
     call.start_clock()
     eventually(lambda: call.remaining_seconds() < stopped)
 
