@@ -167,9 +167,12 @@ class Repair:
         if is_added or parent not in map(instance_state, claim.parents):
             claim.receive(parent.obj())
         claim.caused_deletion = False
-        for receiver in receivers:  # the session does not keep the order of changes
-            if is_added and instance_state(receiver) is _last_parent(child, relationship):
-                claim.receive(receiver)
+        # Only SQLAlchemy's mark shows which of several lists has received the child last. The
+        # former parent also gets that mark if it merely reorders its list.
+        for rival in claim.parents if is_added else ():
+            is_candidate = rival is not claim.origin or id(rival) in map(id, receivers)
+            if is_candidate and instance_state(rival) is _last_parent(child, relationship):
+                claim.receive(rival)
         self.deletions.postponed.pop(link, None)
         if child.deleted and is_added:
             self.deletions.explicit.discard(child)  # this list is newer than the deletion

@@ -65,6 +65,20 @@ def test_a_child_can_come_back_again_after_a_savepoint_was_rolled_back(any_shop)
     assert any_shop.select(Line.id, Line.sku)[0] == ("cup", "mug")
 
 
+def test_a_new_child_that_came_back_is_rolled_back(shop):
+    line = Line(id="jug", sku="jug")
+
+    with shop.app.unit_of_work() as work:
+        lines = work.get(Order, "a").lines
+        for change in (lines.append, lines.remove, lines.append):
+            change(line)
+            work.session.flush()
+        work.session.rollback()
+
+    assert sa.inspect(line).transient
+    assert shop.owners() == UNCHANGED
+
+
 def test_a_child_that_came_back_stays_in_the_session_after_the_commit(shop):
     with shop.app.unit_of_work() as work:
         work.session.expire_on_commit = True

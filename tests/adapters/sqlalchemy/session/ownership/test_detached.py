@@ -13,6 +13,7 @@ EDITS = {
     "column": lambda order: setattr(order, "note", "mine"),
     "event": lambda order: order.collect_event(Noted(aggregate_id=order.id, note="")),
     "list": lambda order: order.lines.pop(),
+    "repeated child": lambda order: order.lines.append(order.lines[0]),
     "child": lambda order: setattr(order.lines[0].options[0], "name", "bow"),
     "in place": lambda order: order.lines[0].notes.append("mine"),
 }
