@@ -13,7 +13,6 @@ EDITS = {
     "column": lambda order: setattr(order, "note", "mine"),
     "event": lambda order: order.collect_event(Noted(aggregate_id=order.id, note="")),
     "list": lambda order: order.lines.pop(),
-    "repeated child": lambda order: order.lines.append(order.lines[0]),
     "child": lambda order: setattr(order.lines[0].options[0], "name", "bow"),
     "in place": lambda order: order.lines[0].notes.append("mine"),
 }
@@ -42,6 +41,18 @@ def test_a_command_that_attaches_an_edited_aggregate_is_not_retried(shop, edit):
         shop.app.execute(save, None)
 
     assert "was not retried" in caught.value.__notes__[0]
+
+
+def test_a_retry_does_not_drop_a_repeated_child(shop):
+    order = stale_order(shop)
+    order.lines.append(order.lines[0])
+
+    def annotate(note: str, work: IUnitOfWork) -> None:
+        work.add(order)
+        order.annotate(note)
+
+    with pytest.raises(ConcurrencyError):
+        shop.app.execute(annotate, "mine")
 
 
 @pytest.mark.parametrize("registers", [False, True])

@@ -26,6 +26,7 @@ def test_a_child_that_its_former_parent_still_lists_moves_with_a_warning(shop, c
     with shop.app.unit_of_work() as work:
         source = work.get(Order, "a")
         work.get(Order, "b").lines.append(source.lines[0])
+        assert work.session.scalar(sa.select(Line.order_id).filter_by(id="cup")) == "b"
         work.commit()
 
     assert shop.owners() == UNCHANGED | {"cup": "b"}
@@ -179,6 +180,16 @@ def test_a_replacement_can_be_removed_with_the_children_that_it_took_over(shop):
         work.commit()
 
     assert (shop.owners(), shop.select(Option.name)) == ({"pot": "a", "tea": "b"}, [])
+
+
+def test_the_children_of_a_removed_child_stay_with_their_first_parent(shop):
+    with shop.app.unit_of_work() as work:
+        cup, pot = work.get(Order, "a").lines
+        pot.options.extend(cup.options)
+        work.get(Order, "a").lines.remove(pot)
+        work.commit()
+
+    assert shop.select(Option.name, Option.line_id) == [("wrap", "cup")]
 
 
 def test_a_single_child_that_is_not_loaded_can_be_replaced(shop):
