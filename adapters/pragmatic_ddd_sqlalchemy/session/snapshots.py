@@ -5,6 +5,7 @@ it raises the event. Snapshots are kept in ``InstanceState.info``, so they follo
 detached, pickled or deep-copied. Only classes with mutable attributes get listeners.
 """
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -13,6 +14,7 @@ from weakref import WeakSet
 
 import attrs
 import sqlalchemy as sa
+from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.mysql import SET
 from sqlalchemy.orm import (
     ColumnProperty,
@@ -24,6 +26,7 @@ from sqlalchemy.orm import (
 )
 
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd_sqlalchemy.backends.selection import BACKENDS
 from pragmatic_ddd_sqlalchemy.column_types.enum_value import EnumValueType
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
 from pragmatic_ddd_sqlalchemy.column_types.utc_instant import UtcInstantType
@@ -356,9 +359,9 @@ def _loads_mutable_values(column_type: sa.types.TypeEngine[Any]) -> bool:
     if isinstance(column_type, sa.TypeDecorator):
         converts = any(
             getattr(type(column_type), method) is not getattr(sa.TypeDecorator, method)
-            for method in ("process_result_value", "result_processor", "load_dialect_impl")
+            for method in ("process_result_value", "result_processor")
         )
-        return converts or _loads_mutable_values(column_type.impl_instance)
+        return converts or any(map(_loads_mutable_values, _implementations(column_type)))
     # MySQL's SET and a user's subclass of String inherit a python_type that they do not load.
     if not type(column_type).__module__.startswith("sqlalchemy.") or isinstance(column_type, SET):
         return True
@@ -366,6 +369,17 @@ def _loads_mutable_values(column_type: sa.types.TypeEngine[Any]) -> bool:
         return not issubclass(column_type.python_type, IMMUTABLE)
     except NotImplementedError:
         return True
+
+
+def _implementations(decorator: sa.TypeDecorator[Any]) -> list[sa.types.TypeEngine[Any]]:
+    """Return the types that a decorator uses on the supported databases."""
+    implementations = [decorator.impl_instance]
+    if type(decorator).load_dialect_impl is sa.TypeDecorator.load_dialect_impl:
+        return implementations
+    for name in [name for backend in BACKENDS for name in backend.names]:
+        with contextlib.suppress(Exception):  # it may not support that database
+            implementations.append(decorator.load_dialect_impl(registry.load(name)()))
+    return implementations
 
 
 def _is_frozen(composite_class: object) -> bool:

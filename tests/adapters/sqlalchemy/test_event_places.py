@@ -163,7 +163,7 @@ def test_a_reused_id_starts_a_new_epoch(ground: Ground) -> None:
     ]
 
 
-def test_an_id_may_be_used_again_in_the_transaction_that_deletes_it(ground: Ground) -> None:
+def test_a_replacement_in_the_same_transaction_continues_the_chain(ground: Ground) -> None:
     ground.place("o1")
     with ground.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -172,7 +172,7 @@ def test_an_id_may_be_used_again_in_the_transaction_that_deletes_it(ground: Grou
         session.flush()
         session.add(Order.place("o1"))
 
-    assert ground.chain() == [("1.0", "0.0", None), ("2.0", "1.0", None), ("1.0", "2.0", "1")]
+    assert ground.chain() == [("1.0", "0.0", None), ("2.0", "1.0", None), ("2.1", "2.0", None)]
 
 
 def test_an_existing_aggregate_has_a_previous_position_from_its_second_tracked_event(
