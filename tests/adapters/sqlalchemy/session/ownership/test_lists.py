@@ -151,6 +151,7 @@ def test_a_removal_survives_a_flush_in_the_middle_of_it(shop):
         work.commit()
 
     assert shop.owners() == {"cup": "a", "tea": "b"}
+    assert shop.versions() == {"a": 2, "b": 1}
 
 
 def test_a_child_replaces_one_with_the_same_unique_key_and_takes_its_children(any_shop):
