@@ -1,6 +1,7 @@
 """RocketMQ 5: a name server, and a broker with the gRPC proxy in the same JVM.
 
     build/services/rocketmq/jars-<version>          what both run from
+    build/services/rocketmq/tls                     their self-signed certificate
     build/services/<name>/logs/rocketmqlogs         what they log
 
 The proxy's ports and the broker's second one listen on every interface, whatever is set. So do all
@@ -8,6 +9,7 @@ ports of RocketMQ 4, which only disposable clusters run.
 """
 
 import json
+import os
 import signal
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -18,7 +20,7 @@ from tests.services.error import ServiceError
 from tests.services.folder import STATE, exclusive, make_whole
 from tests.services.java import java
 from tests.services.port import HOST, Port
-from tests.services.process import Process
+from tests.services.process import Process, run
 from tests.services.remoting import RemotingError, RequestCode
 
 VERSION = "5.5.0"
@@ -26,7 +28,17 @@ VERSION_4 = "4.9.7"
 CLUSTER = "DefaultCluster"
 
 _SHARED = STATE / "rocketmq"
-PACKAGES = {"java": "default-jre-headless", "mvn": "maven"}
+PACKAGES = {"java": "default-jre-headless", "mvn": "maven", "openssl": "openssl"}
+
+# In its default test mode, a server generates an RSA key for each listener at each start, which
+# takes most of the CPU time of the start.
+_CERTIFICATE = _SHARED / "tls" / "server.crt"
+_KEY = _CERTIFICATE.with_suffix(".key")
+PROXY_TLS_SETTINGS = {
+    "tlsTestModeEnable": False,
+    "tlsCertPath": str(_CERTIFICATE),
+    "tlsKeyPath": str(_KEY),
+}
 
 # Each checkpoint of the timer scans its whole wheel. At the default of one a second, an idle broker
 # uses a fifth of a core. Delayed messages do not wait for a checkpoint.
@@ -102,6 +114,7 @@ class RocketMqNameServer:
 
     def prepare(self) -> None:
         fetch_jars(self._version)
+        create_certificate()
         self._settings.write_text(
             f"bindAddress={HOST}\nlistenPort={self._port.number}\norderMessageEnable=true\n"
         )
@@ -154,6 +167,7 @@ class RocketMqBroker:
     def prepare(self) -> None:
         self._reject_foreign_name_server()
         fetch_jars()
+        create_certificate()
         data = self.folder / "data"
         own = {
             "namesrvAddr": self._name_server.address,
@@ -173,6 +187,7 @@ class RocketMqBroker:
             # So that tests need not wait: by default 5 s, and 20 s.
             "grpcClientConsumerMinLongPollingTimeoutMillis": 100,
             "topicRouteServiceCacheRefreshSeconds": 1,
+            **PROXY_TLS_SETTINGS,
         }
         self._proxy_settings.write_text(json.dumps(proxy))
 
@@ -237,6 +252,19 @@ def fetch_jars(version: str = VERSION) -> None:
         make_whole(_jars(version), fetch)
 
 
+def create_certificate() -> None:
+    """Create the self-signed certificate of all servers if it is missing."""
+
+    def create(folder: Path) -> None:
+        request = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "3650"]
+        files = ["-keyout", _KEY.name, "-out", _CERTIFICATE.name]
+        command = ["openssl", *request, "-subj", "/CN=localhost", *files]
+        run(command, log=_SHARED / "openssl.log", cwd=folder)
+
+    with exclusive(_SHARED):
+        make_whole(_CERTIFICATE.parent, create)
+
+
 def write_log_settings(folder: Path, log_settings: str, version: str) -> None:
     """Write the file that RocketMQ 4 needs to start. RocketMQ 5 has it in its jars."""
     if _is_version_4(version):
@@ -253,6 +281,13 @@ def rocketmq_java(
         f"-Duser.home={folder}",  # where its logs go
         f"-Drmq.logback.configurationFile=rmq.{log_settings}.logback.xml",
     ]
+    # The command line would override the certificate that a test has chosen.
+    if "-Dtls.server.certPath" not in os.environ.get("JAVA_TOOL_OPTIONS", ""):
+        own += [
+            "-Dtls.test.mode.enable=false",
+            f"-Dtls.server.certPath={_CERTIFICATE}",
+            f"-Dtls.server.keyPath={_KEY}",
+        ]
     if _is_version_4(version):  # it unmaps files through internals that Java 17 has closed
         packages = ("java.nio", "sun.nio.ch", "jdk.internal.ref")
         own += [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in packages]

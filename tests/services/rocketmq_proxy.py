@@ -10,7 +10,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.services.port import HOST, Port
-from tests.services.rocketmq import CLUSTER, PACKAGES, fetch_jars, name_server_port, rocketmq_java
+from tests.services.rocketmq import (
+    CLUSTER,
+    PACKAGES,
+    PROXY_TLS_SETTINGS,
+    create_certificate,
+    fetch_jars,
+    name_server_port,
+    rocketmq_java,
+)
 
 
 class RocketMqProxy:
@@ -56,6 +64,7 @@ class RocketMqProxy:
 
     def prepare(self) -> None:
         fetch_jars()
+        create_certificate()
         settings = {
             "rocketMQClusterName": CLUSTER,
             "proxyMode": "cluster",
@@ -69,6 +78,7 @@ class RocketMqProxy:
             "grpcClientConsumerMinLongPollingTimeoutMillis": 100,
             "minInvisibleTimeMillsForRecv": 1000,
             "topicRouteServiceCacheRefreshSeconds": 1,
+            **PROXY_TLS_SETTINGS,
         }
         self._settings.write_text(json.dumps({**settings, **self._further}))
 
