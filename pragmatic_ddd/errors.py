@@ -11,6 +11,7 @@ Errors marked ``*`` are retryable::
     ├── UnitOfWorkError
     │   ├── AggregateNotFoundError
     │   └── ConcurrencyError *
+    │       └── VersionMismatchError
     ├── ScrollPositionError
     ├── ReconciliationError *
     ├── ConfigurationError
@@ -113,6 +114,7 @@ __all__ = [
     "UnknownEventTypeError",
     "UnknownIdSequenceError",
     "UnplacedEventError",
+    "VersionMismatchError",
     "WaitTimeoutError",
 ]
 
@@ -275,6 +277,36 @@ class ConcurrencyError(UnitOfWorkError):
     """
 
     retryable: ClassVar[bool] = True
+
+
+class VersionMismatchError(ConcurrencyError):
+    """The caller's change is based on another version of the aggregate than the stored one.
+
+    A retry cannot succeed. The caller must read the aggregate again, and decide anew.
+
+    Attributes:
+        aggregate_name: Stable name of the aggregate's class.
+        aggregate_id: Its id.
+        expected: The caller's version.
+        actual: The version that the aggregate was loaded with.
+    """
+
+    retryable: ClassVar[bool] = False
+
+    def __init__(
+        self, aggregate_name: str, aggregate_id: object, expected: int, actual: int
+    ) -> None:
+        super().__init__(aggregate_name, aggregate_id, expected, actual)
+        self.aggregate_name = aggregate_name
+        self.aggregate_id = aggregate_id
+        self.expected = expected
+        self.actual = actual
+
+    def __str__(self) -> str:
+        return (
+            f"{self.aggregate_name} with id {self.aggregate_id!r} has version {self.actual}, but "
+            f"version {self.expected} was expected"
+        )
 
 
 class ScrollPositionError(PragmaticError):

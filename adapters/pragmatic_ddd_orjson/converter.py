@@ -11,7 +11,7 @@ import threading
 import types
 import typing
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
 import attrs
 
@@ -95,11 +95,15 @@ class ValueCodecs(HookConverter):
         with self._lock:
             return self._hooks.get(annotation) or self._make_and_cache(annotation)
 
-    def codec(self, kind: type[T]) -> ValueCodec[T]:
+    @overload
+    def codec(self, kind: type[T]) -> ValueCodec[T]: ...
+    @overload
+    def codec(self, kind: object) -> ValueCodec[Any]: ...  # a union is not a type[T]
+    def codec(self, kind: Annotation) -> ValueCodec[T]:
         """Return a codec that converts values of one type in the same format as event fields.
 
         Args:
-            kind: A class, or an annotation such as ``tuple[Money, ...]``.
+            kind: A class, or an annotation such as ``list[Money]`` or ``Open | Closed``.
 
         Raises:
             TypeError: The annotation contains a type that cannot be serialized without loss.
@@ -171,15 +175,15 @@ class ValueCodecs(HookConverter):
             return literal_hooks(arguments)
         if owner in CONTAINERS:
             return container_hooks(annotation, self)
-        return _typed_id(owner, SCALARS) or _named(annotation, self._class(annotation, owner))
+        return _typed_id(owner) or _named(annotation, self._class(annotation, owner))
 
     def _key(self, annotation: Annotation) -> Hooks:
         if annotation in self._keys:
             return self._keys[annotation]
         if isinstance(annotation, type) and issubclass(annotation, enum.Enum):
             return enum_hooks(annotation, as_keys=True)
-        if hooks := _typed_id(annotation, KEYS):
-            return hooks
+        if isinstance(annotation, type) and (described := id_class(annotation)):
+            return typed_id_hooks(described, KEYS[described.plain_type])
         raise ConversionError(f"{annotation!r} cannot be a key in JSON")
 
     def _class(self, annotation: Annotation, owner: Annotation) -> Hooks:
@@ -211,12 +215,12 @@ def reportable(error: ConversionError | RecursionError, annotation: Annotation) 
     return error.redacted() if has_hidden_field(annotation) else error
 
 
-def _typed_id(owner: Annotation, plain_hooks: Mapping[Annotation, Hooks]) -> Hooks | None:
+def _typed_id(owner: Annotation) -> Hooks | None:
     """Return the hooks of a subclass of ``str``, ``int`` or ``UUID`` that has no fields."""
     described = id_class(owner) if isinstance(owner, type) and not has_fields(owner) else None
     if described is None or described.field is not None:
         return None
-    return typed_id_hooks(described, plain_hooks[described.plain_type])
+    return typed_id_hooks(described, SCALARS[described.plain_type])
 
 
 def _value_error(error: ConversionError) -> ValueError:

@@ -13,6 +13,7 @@ import attrs
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import check_synchronous
+from pragmatic_ddd.domain.events import is_family, with_named_subclasses
 from pragmatic_ddd.errors import EventSerializationError, EventTypeError, UnknownEventTypeError
 from pragmatic_ddd_orjson.converter import ValueCodecs
 from pragmatic_ddd_orjson.hooks import ConversionError
@@ -69,14 +70,15 @@ class EventTypeRegistry:
     def register(self, *event_types: type[DomainEvent]) -> None:
         """Register classes under their names and aliases.
 
-        Registering a class again has no effect.
+        Registering a class again has no effect. A base class without a name stands for its named
+        subclasses.
 
         Raises:
             EventTypeError: A class has no name, its name or an alias is already in use, or a field
                 has an unsupported type. None of the classes was registered.
         """
         added: dict[str, type[DomainEvent]] = {}
-        for event_type in event_types:
+        for event_type in with_named_subclasses(map(_event_class, event_types)):
             self._check(event_type)
             for name in (event_type.event_type, *event_type.event_aliases):
                 taken = self._types.get(name) or added.get(name)
@@ -180,16 +182,21 @@ class EventTypeRegistry:
         versions = range(from_version, event_type.event_version)
         return [self._upcasters[event_type, version] for version in versions]
 
-    def _check(self, event_type: object) -> None:
-        if not isinstance(event_type, type) or not issubclass(event_type, DomainEvent):
-            raise EventTypeError(f"expected a DomainEvent subclass, got {event_type!r}")
+    def _check(self, event_type: type[DomainEvent]) -> None:
         if not event_type.event_type:
-            raise EventTypeError(
-                f'{event_type.__qualname__} has no name: declare it with name="..."'
-            )
+            fix = "list your own classes, or a base class of your own"
+            if is_family(event_type):
+                fix = 'declare it with name="...", or import its named subclasses first'
+            raise EventTypeError(f"{event_type.__qualname__} has no name: {fix}")
         try:
             self.codecs.hooks(event_type)
         except ConversionError as error:
             raise EventTypeError(
                 f"{event_type.__qualname__}, field {error.path[1:] or '(all)'}: {error.reason}"
             ) from error
+
+
+def _event_class(candidate: object) -> type[DomainEvent]:
+    if not isinstance(candidate, type) or not issubclass(candidate, DomainEvent):
+        raise EventTypeError(f"expected a DomainEvent subclass, got {candidate!r}")
+    return candidate

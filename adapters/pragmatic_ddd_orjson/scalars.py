@@ -103,13 +103,14 @@ def _exact_hooks(kind: type) -> Hooks:
 
 
 def typed_id_hooks(described: IdClass, plain: Hooks) -> Hooks:
-    """Return the hooks for a subclass of ``str``, ``int`` or ``UUID``, written as that type."""
+    """Return the hooks that write a typed id as its string, integer or UUID."""
     name = described.kind.__name__
 
     def write(value: object) -> object:
         # A column without IdType loads the plain type, and asyncpg its own subclass of UUID.
         is_uuid = described.plain_type is uuid.UUID and isinstance(value, uuid.UUID)
-        if is_uuid or type(value) in (described.kind, described.plain_type):
+        is_plain = described.field is None and (is_uuid or type(value) is described.plain_type)
+        if is_plain or type(value) is described.kind:
             unwrapped = described.unwrap(value)
             with contextlib.suppress(TypeError, ValueError):
                 restored = described.wrap(unwrapped)

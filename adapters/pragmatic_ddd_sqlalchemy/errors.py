@@ -38,6 +38,7 @@ from pragmatic_ddd.errors import (
     CommitOutcomeUnknownError,
     ConcurrencyError,
     OutboxStoreError,
+    VersionMismatchError,
 )
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 from pragmatic_ddd_sqlalchemy.backends.selection import BACKENDS
@@ -152,6 +153,11 @@ def is_commit_outcome_unknown(error: BaseException) -> bool:
         return isinstance(error, CommitOutcomeUnknownError)
     is_unconfirmed = error.connection_invalidated or Cause.UNKNOWN_OUTCOME in causes_of(error)
     return is_unconfirmed and error.statement is None
+
+
+def is_lost_race(error: BaseException | None) -> bool:
+    """Return whether an error is a conflict that a retry with reloaded aggregates can resolve."""
+    return isinstance(error, ConcurrencyError) and not isinstance(error, VersionMismatchError)
 
 
 @contextlib.contextmanager

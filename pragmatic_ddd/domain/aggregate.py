@@ -20,6 +20,7 @@ from pragmatic_ddd.domain.callables import check_synchronous, synchronous_result
 from pragmatic_ddd.domain.entity import Entity, id_of, is_identified_by
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.hidden_members import warn_of_hidden_members
 from pragmatic_ddd.domain.model import ORM_STATE, is_pydantic_model
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.domain.operations import (
@@ -37,7 +38,7 @@ from pragmatic_ddd.domain.scheduling import (
     ScheduledEvent,
     TimerRequest,
 )
-from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
+from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError, VersionMismatchError
 
 # Keys in an aggregate's __dict__. Encoders such as FastAPI's skip those that start with "_sa".
 _PENDING = "_sa_pragmatic_ddd"
@@ -154,6 +155,7 @@ class _Pending:
     """
 
     default_observer: ClassVar["CollectionObserver | None"] = None
+    loaded_version_reader: ClassVar["Callable[[AggregateRoot], object] | None"] = None
 
     events: TriggeredEvents
     operations: TriggeredOperations | None = None
@@ -229,6 +231,7 @@ class AggregateRoot(Entity):
         if operations is not None:
             cls.operation_registry = checked_registry(operations, cls.__qualname__)
         check_synchronous(f"{cls.__qualname__}.trigger_data_sync_hook", cls.trigger_data_sync_hook)
+        warn_of_hidden_members(cls, AggregateRoot)
         _intercept_hook(cls)
         if is_pydantic_model(cls):
             _separate_pydantic_copies(cls)
@@ -263,6 +266,28 @@ class AggregateRoot(Entity):
         This is 0 if the aggregate was loaded by an ORM that does not map ``version``.
         """
         return self.old_version + 1 if hasattr(self, "version") else 0
+
+    def expect_version(self, version: int) -> None:
+        """Require the version that a client has seen, as from an edit form or ``If-Match``.
+
+        It compares with the version that the command has loaded, so its own changes do not count.
+        The commit then detects any later change by another transaction.
+
+        Raises:
+            TypeError: ``version`` is not an integer, or the class is mapped without a version.
+            VersionMismatchError: The aggregate was loaded with another version.
+        """
+        if isinstance(version, bool) or not isinstance(cast("object", version), int):
+            raise TypeError(f"the expected version must be an int, got {version!r}")
+        read = _Pending.loaded_version_reader if ORM_STATE in self.__dict__ else None
+        loaded = getattr(self, "version", None) if read is None else read(self)
+        if not isinstance(loaded, int):
+            raise TypeError(
+                f"expect_version() needs an integer version, but {type(self).__name__} has "
+                f"{loaded!r}: add Versioned to it, or set version_id_col"
+            )
+        if loaded != version:
+            raise version_mismatch(self, expected=version, actual=loaded)
 
     def mark_new(self) -> None:
         """Reset the version, so that the aggregate is inserted as a new one.
@@ -641,6 +666,17 @@ def note_tracked(aggregate: AggregateRoot) -> None:
 def observe_by_default(observer: CollectionObserver) -> None:
     """Use ``observer`` for aggregates in an ORM session that ``observe_collection`` omitted."""
     _Pending.default_observer = observer
+
+
+def read_loaded_versions_with(reader: Callable[[AggregateRoot], object]) -> None:
+    """Let ``expect_version`` ask the ORM, because each flush advances a mapped ``version``."""
+    _Pending.loaded_version_reader = reader
+
+
+def version_mismatch(aggregate: AggregateRoot, *, expected: int, actual: int) -> Exception:
+    """Return the error for a change that is based on another version."""
+    name = aggregate.aggregate_name or type(aggregate).__name__
+    return VersionMismatchError(name, id_of(aggregate), expected, actual)
 
 
 def claim_events(aggregate: AggregateRoot, count: Callable[[], int]) -> None:

@@ -14,7 +14,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import attrs
 
@@ -45,7 +45,13 @@ def define_entity(cls: type, *, init: bool | None) -> None:
     inherited = getattr(cls, _CONSTRUCTOR, None)
     convert_dataclass_fields(cls)
     options: dict[str, Any] = {} if init is None else {"init": init}
-    attrs.define(slots=False, eq=False, kw_only=True, field_transformer=_adapt, **options)(cls)
+    try:
+        attrs.define(slots=False, eq=False, kw_only=True, field_transformer=_adapt, **options)(cls)
+    except SyntaxError as error:  # attrs strips the underscore from the constructor's argument
+        raise TypeError(
+            f"{cls.__qualname__} has two fields whose names differ only by a leading underscore, "
+            f"such as _id and the inherited id: keep only the public one ({error.msg})"
+        ) from None
     if inherited is not None and not init:
         needs_own = bool(declared) or _extends_construction(cls, inherited.owner)
         if init is False or not needs_own:
@@ -97,6 +103,22 @@ def declared_signature(cls: type[Any]) -> inspect.Signature:
     return signature_of(cls.__init__ if constructor is None else constructor.function)
 
 
+def watch_subclasses(mapped_class: type) -> None:
+    """Let the subclasses of a class that was just mapped explain why they cannot be created."""
+    for subclass in mapped_class.__subclasses__():
+        if _CONSTRUCTOR in vars(subclass) and _is_unmapped_subclass(subclass):
+            type.__setattr__(subclass, "__init__", _CompletedOnUse(vars(subclass)[_CONSTRUCTOR]))
+            watch_subclasses(subclass)
+
+
+def custom_constructor(cls: type) -> _Init | None:
+    """Return the ``__init__`` that the user has written in the body of an entity class."""
+    own, *inherited = [vars(owner).get(_CONSTRUCTOR) for owner in cls.__mro__]
+    if own is None or any(base is not None and base.custom is own.custom for base in inherited):
+        return None
+    return cast("_Init | None", own.custom)
+
+
 @attrs.frozen(kw_only=True, eq=False)
 class _Constructor:
     """How an entity class declares its construction.
@@ -141,13 +163,33 @@ class _CompletedOnUse:
     def __get__(self, instance: object, owner: type | None = None) -> object:
         cls = self.constructor.owner
         function = self.constructor.complete()
-        if vars(cls).get("__init__") is self:
+        if instance is not None and _is_unmapped_subclass(type(instance)):
+            return functools.partial(_construct_unmapped_subclass, function, instance)
+        if vars(cls).get("__init__") is self and not _is_unmapped_subclass(cls):
             type.__setattr__(cls, "__init__", function)
         return function.__get__(instance, owner)
 
     def __call__(self, /, *args: object, **kwargs: object) -> None:
         """Serve a class decorator that has taken this object from ``vars(cls)``."""
         self.constructor.complete()(*args, **kwargs)
+
+
+def _is_unmapped_subclass(cls: type) -> bool:
+    return hasattr(cls, "__mapper__") and "__mapper__" not in vars(cls)
+
+
+def _construct_unmapped_subclass(
+    function: _Init, instance: object, /, *args: object, **kwargs: object
+) -> None:
+    """Explain the error that SQLAlchemy raises when a mapped attribute of the base is assigned."""
+    try:
+        function(instance, *args, **kwargs)
+    except AttributeError as error:
+        raise TypeError(
+            f"{type(instance).__qualname__} is a subclass of a mapped class, but map_aggregate "
+            "does not map subclasses: keep what differs in a field of one class, such as a union "
+            "of frozen classes, or map both with SQLAlchemy's map_imperatively"
+        ) from error
 
 
 def _extends_construction(cls: type[Any], base: type[Any]) -> bool:

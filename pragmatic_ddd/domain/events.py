@@ -3,6 +3,7 @@
 import dataclasses
 import datetime as dt
 import logging
+from collections.abc import Iterable, Iterator
 from typing import ClassVar, Self
 
 import attrs
@@ -172,6 +173,33 @@ class DomainEvent(_EventBase):
         caused = object.__new__(type(self))
         caused.__dict__.update(self.__dict__, operation_code=operation_code)
         return caused
+
+
+def with_named_subclasses(listed: Iterable[type[DomainEvent]]) -> list[type[DomainEvent]]:
+    """Replace each of the user's base classes without a name by its named subclasses.
+
+    A class that has none stays, so that the caller reports it. A listed class takes precedence over
+    a subclass with the same name, such as an older version.
+    """
+    listed = list(listed)
+    by_name = {event.event_type: event for event in listed}
+    found: list[type[DomainEvent]] = []
+    for event in listed:
+        named = list(_named_subclasses(event)) if is_family(event) else []
+        found += [by_name.get(subclass.event_type, subclass) for subclass in named] or [event]
+    return list(dict.fromkeys(found))
+
+
+def is_family(event_class: type[DomainEvent]) -> bool:
+    """Return whether a class is the user's own base class, which stands for its subclasses."""
+    return not event_class.event_type and not event_class.__module__.startswith("pragmatic_ddd.")
+
+
+def _named_subclasses(base: type[DomainEvent]) -> Iterator[type[DomainEvent]]:
+    for subclass in base.__subclasses__():
+        if subclass.event_type:
+            yield subclass
+        yield from _named_subclasses(subclass)
 
 
 def redeclaration_problem(event_class: type[DomainEvent], *, allows_key: bool = True) -> str | None:

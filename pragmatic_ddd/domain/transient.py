@@ -30,11 +30,23 @@ class UnmappedField(NamedTuple):
     @property
     def fix(self) -> str:
         """How to store the attribute, or to declare that it is not stored."""
+        if self.is_reported_by_mapping:
+            return _fixes_of_mapping(self.owner)[self.name]
         public_name = self.name.lstrip("_")
         mapping = "map it to a column, and add that in a migration"
         if public_name in getattr(getattr(self.owner, "__mapper__", None), "columns", ()):
             mapping = f'map it, as in properties={{"{self.name}": table.c.{public_name}}}'
         return f'{mapping}; if it need not be stored, declare __transient__ = ("{self.name}",)'
+
+    @property
+    def is_reported_by_mapping(self) -> bool:
+        """Whether ``warn_with`` was called."""
+        return self.name in _fixes_of_mapping(self.owner)
+
+    def warn_with(self, fix: str) -> None:
+        """Log the problem with the fix for the function that has mapped the class, and keep it."""
+        _fixes_of_mapping(self.owner)[self.name] = fix
+        self.warn_once()
 
     def warn(self) -> None:
         """Log the problem and its fix."""
@@ -75,14 +87,19 @@ def transient_names(cls: type) -> set[str]:
         if isinstance(declared, str):  # as for __slots__
             declared = (declared,)
         if isinstance(declared, tuple | list | set | frozenset):
-            names.update(_mangled(owner, str(name)) for name in declared)
+            names.update(mangled(owner, str(name)) for name in declared)
     return names
 
 
-def _mangled(owner: type, name: str) -> str:
+def mangled(owner: type, name: str) -> str:
     """Return the attribute that ``self.__name`` means in a class's methods."""
     is_private = name.startswith("__") and not name.endswith("__")
     return f"_{owner.__name__.lstrip('_')}{name}" if is_private else name
+
+
+@functools.lru_cache(maxsize=1000)
+def _fixes_of_mapping(_owner: type) -> dict[str, str]:
+    return {}
 
 
 @functools.lru_cache(maxsize=1000)

@@ -16,6 +16,7 @@ from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, takes_arguments
+from pragmatic_ddd.domain.events import is_family
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery, ISubscriberRegistry
 from pragmatic_ddd.ports.inbox import IGapPolicy, IInbox
@@ -235,11 +236,20 @@ def event_types_of(owner: str, wanted: object, known: KnownEvents, advice: str =
 
 
 def unlisted_event_advice(event: type[DomainEvent]) -> str:
-    """Return how to make a class that a handler takes known to the application."""
+    """Return how to make a class known to the application."""
     if event.event_type:
-        return f"add {event.__qualname__} to Application(events=[...])"
-    if event in (DomainEvent, Job) or event.__subclasses__():
+        advice = f"add {event.__qualname__} to Application(events=[...])"
+        ancestors = [base for base in event.__mro__ if issubclass(base, DomainEvent)]
+        if family := next(filter(is_family, ancestors), None):
+            return (
+                f"{advice}, or add its base class {family.__qualname__}, which brings the "
+                "subclasses that are imported when the application is created"
+            )
+        return f"{advice}, or give your events a base class without a name, and add only that"
+    if event in (DomainEvent, Job):
         return f"add the subclasses of {event.__qualname__} to Application(events=[...])"
+    if event.__subclasses__():
+        return f"add {event.__qualname__} to Application(events=[...]), which brings its subclasses"
     bases = ", ".join(base.__name__ for base in event.__bases__)
     declaration = f'class {event.__name__}({bases}, name="...")'
     return f"{event.__qualname__} has no name: declare it as {declaration}"

@@ -53,7 +53,8 @@ def _left_behind(group: str, subscribers: Collection[str], own_group: str) -> Pr
         f"group {group!r} has subscribers on this database ({', '.join(sorted(subscribers))}), "
         f"whose work would be left behind, because this service uses group {own_group!r}",
         f"if they are this service's, either pass group={group!r}, or stop the service and run "
-        f"`pragmatic-ddd subscribers move --from-group {shlex.quote(group)}`. If they are another "
-        "service's, give each service its own outbox table with store=; if they already have, "
-        f"add {group} to durable.served-elsewhere",
+        f"`pragmatic-ddd subscribers move --from-group {shlex.quote(group)}`. If they are those "
+        "of another bounded context in this program, use one Application with a Router for each "
+        "context. If they are a separate service's, give each service its own outbox table with "
+        f"store=; if they already have, add {group} to durable.served-elsewhere",
     )

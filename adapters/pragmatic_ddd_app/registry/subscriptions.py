@@ -221,7 +221,7 @@ class Subscriptions:
     def warn_of_missing_routers(self, roles: Collection[str]) -> None:
         """Log a warning if no event of a process with these roles would reach a subscriber."""
         messaging = self._messaging
-        if "consume" not in roles or messaging.has_broker:
+        if "consume" not in roles or messaging.has_broker or not messaging.events:
             return
         if not (self.declared or messaging.inspected.subscribers()):
             _logger.warning(

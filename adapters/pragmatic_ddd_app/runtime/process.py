@@ -31,6 +31,7 @@ from pragmatic_ddd_app.wiring.notifier import Senders
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_app.wiring.retention import InboxPurge
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.session.shared_engines import running_on
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import warn_of_unmapped_fields
 
 _logger = logging.getLogger(__name__)
@@ -100,6 +101,7 @@ class Runtime:
             wiring.outbox.attach(target)  # another application may have been created since
         with contextlib.ExitStack() as stack:
             stack.callback(wiring.store.close)
+            stack.enter_context(running_on(wiring.engine, wiring.store.table))
             self._validate()
             if subscriptions.durable is not None:
                 with contextlib.closing(self._transactions):

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 ALL_ROLES = ("write", "relay", "consume")
 SETTINGS_ARGUMENT = "the settings argument"  # the name of that configuration source
-EXPECTED_EVENTS = "events must be a list of event classes, such as [OrderPaid]"
+_EXPECTED_EVENTS = "events must be a list of event classes, such as [OrderPaid]"
 
 OWN_HEADERS = frozenset(
     {
@@ -80,11 +80,11 @@ def check_store(store: SqlAlchemyOutboxStore, engine: sa.Engine) -> None:
 def checked_events(events: object) -> tuple[type[DomainEvent], ...]:
     """Return the event classes, or raise ``TypeError``."""
     if not isinstance(events, Iterable) or isinstance(events, str):
-        raise TypeError(f"{EXPECTED_EVENTS}, got {safe_repr(events)}")
+        raise TypeError(f"{_EXPECTED_EVENTS}, got {safe_repr(events)}")
     found = tuple(events)
     for one in found:
         if not (isinstance(one, type) and issubclass(one, DomainEvent)):
-            raise TypeError(f"{EXPECTED_EVENTS}, got {safe_repr(one)} among them")
+            raise TypeError(f"{_EXPECTED_EVENTS}, got {safe_repr(one)} among them")
     return found
 
 

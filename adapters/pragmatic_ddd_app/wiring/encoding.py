@@ -9,6 +9,7 @@ from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import EventSerializationError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
+from pragmatic_ddd_app.declarations.subscription import unlisted_event_advice
 
 
 @attrs.frozen(kw_only=True)
@@ -28,7 +29,7 @@ class ApplicationEncoding(EventEncoding):
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
         reject_in_read_model("raise or schedule an event")
         if event.event_type not in self.event_names:
-            reason = f"add {type(event).__qualname__} to Application(events=[...])"
+            reason = unlisted_event_advice(type(event))
             raise EventSerializationError(event.event_type, "", reason)
         message = super().encode(event, aggregate_type=aggregate_type)
         if self.check is not None:

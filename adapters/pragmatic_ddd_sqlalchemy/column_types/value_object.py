@@ -4,12 +4,13 @@ The codec comes from ``pragmatic_ddd_orjson``::
 
     values = ValueCodecs()
     sa.Column("address", ValueObjectType(values.codec(Address)))
-    sa.Column("prices", ValueObjectType(values.codec(tuple[Money, ...])), nullable=False)
+    sa.Column("prices", ValueObjectType(values.codec(list[Money])), nullable=False)
 
 The text has sorted keys and no spaces, so equal values compare equal in SQL. MySQL's JSON type is
 not used because it never equals a string, and MariaDB's is an alias for text.
 """
 
+import enum
 import json
 import typing
 from collections.abc import Callable, Iterator
@@ -37,11 +38,10 @@ def json_document() -> sa.types.TypeEngine[Any]:
 
 
 class ValueObjectType(sa.types.TypeDecorator[T]):
-    """Stores immutable values, such as frozen attrs instances or tuples of them, as JSON.
+    """Stores a frozen value object, or a list, tuple, set or dictionary of them, as JSON.
 
-    An attribute is saved when a new value is assigned to it. In-place changes are detected only
-    in aggregates, so mutable types such as lists are rejected. The fields of a frozen class are not
-    checked.
+    A collection that is changed in place is stored only in an aggregate. In any other model, assign
+    a new one, as with ``sa.JSON``.
 
     ``None`` is stored as NULL. To filter on a field, use
     ``column["currency"].as_string() == "EUR"``.
@@ -50,7 +50,7 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
         codec: Converts values to and from JSON.
 
     Raises:
-        TypeError: ``codec`` is not a codec, or its type is mutable or does not compare by value.
+        TypeError: ``codec`` is not a codec, or its class is mutable or does not compare by value.
     """
 
     impl = sa.JSON
@@ -118,10 +118,12 @@ def _name(kind: Any) -> str:  # noqa: ANN401  # a class, or an annotation
 
 def _check_value_type(kind: Any) -> None:  # noqa: ANN401  # as above
     owner = typing.get_origin(kind) or kind
-    if getattr(owner, "__hash__", None) is None:
+    if owner in (Any, object) or isinstance(owner, enum.EnumType):  # plain JSON, or singletons
+        return
+    if getattr(owner, "__hash__", None) is None and owner not in (list, set, dict):
         raise TypeError(
-            f"codec: {_name(kind)} is mutable, and in-place changes would not be saved: use "
-            "@attrs.frozen classes, and tuple[...] instead of lists"
+            f"codec: {_name(kind)} is mutable: make it frozen, as with @attrs.frozen or "
+            "@dataclass(frozen=True)"
         )
     if getattr(owner, "__eq__", None) is object.__eq__:
         raise TypeError(f"codec: {_name(kind)} does not compare by value: use @attrs.frozen")

@@ -1,6 +1,5 @@
 """Plans the mapping of a whole aggregate, and applies it only if every field can be stored."""
 
-import typing
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,21 +9,32 @@ from sqlalchemy import orm
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot, Entity
-from pragmatic_ddd.domain.transient import is_unmapped
-from pragmatic_ddd_sqlalchemy.mapping.child_lists import (
-    POSITION_ATTRIBUTE,
-    ChildList,
-    KeyOrderedChildList,
-    NumberedChildList,
+from pragmatic_ddd.domain.constructors import watch_subclasses
+from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
+from pragmatic_ddd_sqlalchemy.mapping.child_fields import (
+    POSITION_COLUMN,
+    ChildField,
+    check_foreign_key,
+    child_class_of,
+    is_integer,
+    list_class_for,
 )
+from pragmatic_ddd_sqlalchemy.mapping.child_lists import POSITION_ATTRIBUTE, NumberedChildList
 from pragmatic_ddd_sqlalchemy.mapping.columns import ColumnAssignment
 from pragmatic_ddd_sqlalchemy.mapping.defaults import Defaults
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
 from pragmatic_ddd_sqlalchemy.mapping.loaded_types import watch_rounding, watch_time_zones
 from pragmatic_ddd_sqlalchemy.mapping.value_objects import value_attribute
-from pragmatic_ddd_sqlalchemy.session.unmapped_fields import unmapped_attributes
+from pragmatic_ddd_sqlalchemy.session.unmapped_fields import (
+    installed_attributes,
+    unmapped_attributes,
+)
+from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
-_POSITION = "position"
+_NO_SUBCLASSES = (
+    "map_aggregate does not map subclasses, so keep what differs in a field of one class, such as "
+    "a union of frozen classes, or use SQLAlchemy's map_imperatively"
+)
 
 
 def map_aggregate(
@@ -38,8 +48,9 @@ def map_aggregate(
     Call it once, before you create an instance. It changes no table.
 
     A field ``status`` or ``_status`` uses the column ``status``. A frozen value object uses that
-    column, or one for each of its fields, such as ``address_city``. A ``list`` of entities is
-    loaded, saved and deleted with its parent, and keeps its order in their column ``position``.
+    column, or one for each of its fields, such as ``address_city``. A child entity, or a
+    ``list`` of them, is loaded, saved and deleted with its parent. A list keeps its order in the
+    children's column ``position``.
 
     Args:
         root: The class of the aggregate root.
@@ -56,73 +67,69 @@ def map_aggregate(
     _check_mappable(root, table, AggregateRoot)
     for child, child_table in children.items():
         _check_mappable(child, child_table, Entity)
-    if "version" not in table.c or not _is_integer(table.c.version):
+    if "version" not in table.c or not is_integer(table.c.version):
         raise TypeError(
             f"{root.__name__} needs a version to detect concurrent changes: give {table.name} "
             'the column sa.Column("version", sa.Integer, nullable=False)'
         )
     if len({table, *children.values()}) <= len(children):
         raise TypeError("each class needs its own table, but one table was passed twice")
-    plan = _Plan({**children, root: table})
+    plan = _Plan(root, {**children, root: table})
     plan.add_entity(root)
-    if unused := [child.__name__ for child in children if child not in plan.lists]:
+    if unused := [child for child in children if child not in plan.child_fields]:
+        name = unused[0].__name__
+        if issubclass(unused[0], tuple(plan.child_fields)):
+            raise TypeError(f"children has {name} and its base class: {_NO_SUBCLASSES}")
         raise TypeError(
-            f"children has {unused[0]}, but no field of {root.__name__} or its children is "
-            f"annotated as list[{unused[0]}]"
+            f"children has {name}, but no field of {root.__name__} or its children holds it: "
+            f"annotate one in the class body as list[{name}] or as {name} | None"
         )
     plan.apply(orm.registry(metadata=table.metadata))
-
-
-@attrs.frozen
-class _ListField:
-    """The field in which a parent holds one class of children."""
-
-    parent: type
-    name: str
-    list_class: type[ChildList]
-
-    def relationship(self, child: type, table: sa.Table) -> orm.RelationshipProperty[Any]:
-        first = table.c.id if self.list_class is KeyOrderedChildList else table.c[_POSITION]
-        return orm.relationship(
-            child,
-            cascade="all, delete-orphan",
-            lazy="selectin",
-            order_by=list(dict.fromkeys([first, *table.primary_key])),
-            collection_class=self.list_class,
-        )
-
-    def on_assignment(self, _parent: object, children: list[Any], _initiator: object) -> None:
-        self.list_class.store_order(children)
+    _check_version_field(root)
 
 
 @attrs.frozen
 class _Plan:
-    """For each class: its table, its columns, and the field that holds it."""
+    """For each class: its table, its columns, and the field that holds it.
 
+    Attributes:
+        unstored: The fix for each attribute that a constructor assigns and that has no column.
+    """
+
+    root: type
     tables: Mapping[type, sa.Table]
     columns: dict[type, ColumnAssignment] = attrs.field(factory=dict)
-    lists: dict[type, _ListField] = attrs.field(factory=dict)
+    child_fields: dict[type, ChildField] = attrs.field(factory=dict)
+    unstored: dict[UnmappedField, str] = attrs.field(factory=dict)
 
     def add_entity(self, cls: type) -> None:
         table = self.tables[cls]
         columns = ColumnAssignment(cls, table)
         self.columns[cls] = columns
-        for name in _stored_fields(cls):
+        required = _required_attributes(cls)
+        for name in required:
             annotation = field_type(cls, name, self.tables)
             if any(issubclass(named, Entity) for named in annotation.classes()):
-                self._add_list(cls, name, annotation)
+                self._add_child(cls, name, annotation)
             else:
                 columns.add_field(name, annotation)
-        if cls in self.lists and self.lists[cls].list_class is NumberedChildList:
-            columns.attributes[POSITION_ATTRIBUTE] = table.c[_POSITION]
+        # Released programs have mapped these without a column, so that only causes a warning.
+        constructed = unmapped_attributes(cls).difference(required)
+        for name in sorted(constructed, key=lambda name: (name.startswith("_"), name)):
+            fix = columns.add_constructed(name)
+            if fix is not None and name not in installed_attributes(cls):
+                self.unstored[UnmappedField(cls, name)] = fix
+        if cls is not self.root and self.child_fields[cls].list_class is NumberedChildList:
+            columns.attributes[POSITION_ATTRIBUTE] = table.c[POSITION_COLUMN]
         columns.add_other_columns()
 
     def apply(self, registry: orm.registry) -> None:
         for cls, columns in reversed(self.columns.items()):  # children first
             properties: dict[str, object] = dict(columns.attributes)
-            for child, field in self.lists.items():
+            for child, field in self.child_fields.items():
                 if field.parent is cls:
                     properties[field.name] = field.relationship(child, self.tables[child])
+            properties |= {key: orm.synonym(name) for key, name in columns.synonyms.items()}
             defaults = Defaults.of(cls, [*properties, *columns.values])
             for name, layout in columns.values.items():
                 setattr(cls, name, value_attribute(name, layout))
@@ -130,89 +137,69 @@ class _Plan:
                 cls,
                 columns.table,
                 properties=properties,
-                version_id_col=None if cls in self.lists else columns.table.c.version,
+                version_id_col=columns.table.c.version if cls is self.root else None,
                 eager_defaults=True,  # an async session could not load them later
             )
+            watch_subclasses(cls)
             defaults.listen(cls)
+            columns.watch_unseen_attributes()
             watch_time_zones(cls, columns.attributes)
             watch_rounding(cls, columns.attributes)
-        for field in self.lists.values():
-            sa.event.listen(getattr(field.parent, field.name), "bulk_replace", field.on_assignment)
+        for field in self.child_fields.values():
+            field.listen()
+        for attribute, fix in self.unstored.items():
+            attribute.warn_with(fix)
 
-    def _add_list(self, parent: type, name: str, annotation: FieldType) -> None:
+    def _add_child(self, parent: type, name: str, annotation: FieldType) -> None:
         path = f"{parent.__name__}.{name}"
-        child = next(named for named in annotation.classes() if issubclass(named, Entity))
-        if issubclass(child, AggregateRoot):
-            raise TypeError(f"{path} holds the aggregate root {child.__name__}: store only its id")
-        is_list = typing.get_origin(annotation.kind) is list and not annotation.is_optional
-        if not is_list or typing.get_args(annotation.kind) != (child,):
-            raise TypeError(
-                f"{path} must be annotated as list[{child.__name__}]: for a single child, a set or "
-                "a dictionary, use SQLAlchemy's map_imperatively"
-            )
+        child = child_class_of(parent, name, annotation, self.root, self.child_fields)
         if child not in self.tables:
+            if subclasses := [cls.__name__ for cls in self.tables if issubclass(cls, child)]:
+                raise TypeError(
+                    f"{path} holds {child.__name__}, but children has its subclass "
+                    f"{subclasses[0]}: {_NO_SUBCLASSES}"
+                )
             raise TypeError(
                 f"{path} would not be stored: pass children={{{child.__name__}: table}}"
             )
-        if other := self.lists.get(child):
-            raise TypeError(
-                f"{other.parent.__name__}.{other.name} and {path} both hold {child.__name__}, so "
-                "their rows would mix: give each list its own class and table"
-            )
-        _check_foreign_key(path, self.tables[parent], self.tables[child])
-        self.lists[child] = _ListField(parent, name, _list_class(path, child, self.tables[child]))
+        table = self.tables[child]
+        check_foreign_key(path, self.tables[parent], table)
+        list_class = None
+        if annotation.kind is not child:
+            attributes = [*_required_attributes(child), *unmapped_attributes(child)]
+            list_class = list_class_for(path, attributes, table)
+        self.child_fields[child] = ChildField(parent, name, list_class)
         self.add_entity(child)
 
 
-def _stored_fields(cls: type) -> list[str]:
+def _required_attributes(cls: type) -> list[str]:
     """Return the attributes that need a column, of a class that is not mapped yet."""
     fields = [name for name in attrs.fields_dict(cls) if is_unmapped(cls, name)]
-    return [*fields, *sorted(unmapped_attributes(cls).difference(fields))]
+    assigned = unmapped_attributes(cls, with_constructors=False)
+    return [*fields, *sorted(assigned.difference(fields))]
+
+
+def _check_version_field(root: type) -> None:
+    if attrs.fields_dict(root)["version"].default != 0:
+        warn_once(
+            f"{root.__qualname__} redeclares version, which the library overwrites to detect "
+            "concurrent changes",
+            "if the field has a meaning of its own, rename it, for example to edition, and give it "
+            "a column; otherwise remove the declaration",
+        )
 
 
 def _check_mappable(cls: object, table: sa.Table, base: type) -> None:
     if base is Entity and isinstance(cls, type) and not issubclass(cls, Entity):
         raise TypeError(
             f"children expects subclasses of Entity, got {cls.__name__}: make it one, or "
-            f"store a tuple[{cls.__name__}, ...] in a column of ValueObjectType"
+            f"store a list[{cls.__name__}] in a column of ValueObjectType"
         )
     if not (isinstance(cls, type) and issubclass(cls, base)):
         raise TypeError(f"expected a subclass of {base.__name__}, got {safe_repr(cls)}")
     check_type(f"the table of {cls.__name__}", table, sa.Table)
     if mapped := [owner.__name__ for owner in cls.__mro__ if "__mapper__" in vars(owner)]:
-        raise TypeError(
-            f"{mapped[0]} is already mapped: map each class once, and for inheritance use "
-            "SQLAlchemy's map_imperatively"
-        )
+        fix = "map each class once" if mapped[0] == cls.__name__ else _NO_SUBCLASSES
+        raise TypeError(f"{mapped[0]} is already mapped: {fix}")
     if not table.primary_key.columns:
         raise TypeError(f"{table.name} needs a primary key: pass primary_key=True for its id")
-
-
-def _check_foreign_key(path: str, parent: sa.Table, child: sa.Table) -> None:
-    def count(source: sa.Table, target: sa.Table) -> int:
-        return len({key.constraint for key in source.foreign_keys if key.references(target)})
-
-    if count(child, parent) != 1 or count(parent, child):
-        raise TypeError(
-            f"{path} needs exactly one foreign key from {child.name} to {parent.name} and none "
-            f"back, got {count(child, parent)} and {count(parent, child)}"
-        )
-
-
-def _list_class(path: str, child: type, table: sa.Table) -> type[ChildList]:
-    position = table.c.get(_POSITION)
-    if position is not None and _is_integer(position):
-        if _POSITION in (name.lstrip("_") for name in _stored_fields(child)):
-            return ChildList
-        if not position.primary_key:
-            return NumberedChildList
-    elif "id" not in table.c or _is_integer(table.c.id):
-        return KeyOrderedChildList  # a missing id is reported with the child's fields
-    raise TypeError(
-        f"{path} would be loaded in another order: give {table.name} the column "
-        'sa.Column("position", sa.Integer, nullable=False), outside its primary key'
-    )
-
-
-def _is_integer(column: sa.Column[Any]) -> bool:
-    return isinstance(getattr(column.type, "impl_instance", column.type), sa.Integer)

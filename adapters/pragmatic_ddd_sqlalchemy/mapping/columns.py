@@ -11,9 +11,10 @@ from pragmatic_ddd.domain import Entity
 from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.invariants import check_declarations
 from pragmatic_ddd.domain.model import is_pydantic_model
+from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
 from pragmatic_ddd.domain.typed_ids import field_names
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
-from pragmatic_ddd_sqlalchemy.mapping.loaded_types import holds_objects, needed_type
+from pragmatic_ddd_sqlalchemy.mapping.loaded_types import check_codec, holds_objects, needed_type
 from pragmatic_ddd_sqlalchemy.mapping.value_objects import ValueLayout
 
 
@@ -24,23 +25,46 @@ class ColumnAssignment:
     Attributes:
         attributes: The column of each mapped attribute.
         values: The fields that are value objects with a column for each of their own fields.
+        synonyms: For a column's key, the private attribute that has taken the column.
     """
 
     entity_class: type
     table: sa.Table
     attributes: dict[str, sa.Column[Any]] = attrs.field(factory=dict)
     values: dict[str, ValueLayout] = attrs.field(factory=dict)
+    synonyms: dict[str, str] = attrs.field(factory=dict)
     _users: dict[str, str] = attrs.field(factory=dict)  # the field that has taken each column
 
     def add_field(self, name: str, annotation: FieldType) -> None:
         """Find the column or columns of a field."""
         path = f"{self.entity_class.__name__}.{name}"
         _check_value_classes(path, annotation, seen=set())
-        key = name if name in self.table.c else name.lstrip("_")
+        key = self._key_for(name)
         if self._is_split(key, annotation):
             self.values[name] = self._layout(path, key, annotation)
         else:
             self.attributes[name] = self._take(path, key, annotation)
+
+    def add_constructed(self, name: str) -> str | None:
+        """Give its column to an attribute that only constructors assign, or else return the fix."""
+        key = self._key_for(name)
+        if name in self.attributes:  # it is a column of a value object
+            return None
+        transient = f'if it need not be stored, declare __transient__ = ("{name}",)'
+        if key not in self.table.c:
+            return (
+                f"add the column {self.table.name}.{key}, or, for children or a value object with "
+                f"several columns, annotate it in the class body; {transient}"
+            )
+        if key in self._users:
+            return (
+                f"{self._users[key]} has taken the column {self.table.name}.{key}, so use that "
+                f"field, or rename this attribute and add its column; {transient}"
+            )
+        self.add_field(name, FieldType(object))
+        if key != name and self._is_free(key):  # released programs use the column by that name
+            self.synonyms[key] = name
+        return None
 
     def add_other_columns(self) -> None:
         """Map the columns without a field, such as foreign keys and audit columns."""
@@ -48,6 +72,34 @@ class ColumnAssignment:
         for column in self.table.columns:
             if column.key not in taken:
                 self._add_attribute(column)
+
+    def watch_unseen_attributes(self) -> None:
+        """Warn at an INSERT if ``_name`` is set, although the column ``name`` has no field.
+
+        The source of the class does not show an assignment by a function or by ``setattr``.
+        """
+        cls = self.entity_class
+        keys = [column.key for column in self.table.columns if column.key not in self._users]
+        names = [name for key in keys if is_unmapped(cls, name := f"_{key}")]
+
+        def check(_mapper: object, _connection: object, entity: object) -> None:
+            for name in vars(entity).keys() & names:
+                UnmappedField(cls, name).warn_with(
+                    f"annotate it in the class body, so that it gets the column {name[1:]}; if it "
+                    f'need not be stored, declare __transient__ = ("{name}",)'
+                )
+
+        if names:
+            sa.event.listen(cls, "before_insert", check)
+
+    def _key_for(self, name: str) -> str:
+        """Return the column for ``status``, ``_status`` or ``self.__status``."""
+        if name in self.table.c:
+            return name
+        key = name.lstrip("_")
+        owner, _, private_name = key.partition("__")
+        owners = [cls.__name__.lstrip("_") for cls in self.entity_class.__mro__]
+        return private_name if key not in self.table.c and private_name and owner in owners else key
 
     def _is_split(self, key: str, annotation: FieldType) -> bool:
         """Return whether a value object is stored as its fields, rather than as a whole."""
@@ -89,17 +141,19 @@ class ColumnAssignment:
                 f"{path} would not be loaded with its type from {column}, which is "
                 f"{column.type!r}: give the column the type {needed}"
             )
+        check_codec(path, annotation, column)
         self._users[key] = path
         return column
 
     def _add_attribute(self, column: sa.Column[Any]) -> str:
         """Map a column under its key, unless the class has a field, method or property there."""
-        name = column.key
-        member = inspect.getattr_static(self.entity_class, name, None)
-        if hasattr(member, "__get__") or name in attrs.fields_dict(self.entity_class):
-            name = f"_stored_{name}"
+        name = column.key if self._is_free(column.key) else f"_stored_{column.key}"
         self.attributes[name] = column
         return name
+
+    def _is_free(self, name: str) -> bool:
+        member = inspect.getattr_static(self.entity_class, name, None)
+        return not hasattr(member, "__get__") and name not in attrs.fields_dict(self.entity_class)
 
     def _no_column(self, path: str, key: str, annotation: FieldType) -> TypeError:
         fix = f"add the column {self.table.name}.{key}"
@@ -108,6 +162,8 @@ class ColumnAssignment:
         elif isinstance(annotation.kind, type) and len(names := field_names(annotation.kind)) > 1:
             keys = ", ".join(f"{key}_{name.lstrip('_')}" for name in names)
             fix += f" with a ValueObjectType, or the columns {keys}"
+        elif any(map(field_names, annotation.classes())) and not isinstance(annotation.kind, type):
+            fix += f" with the type ValueObjectType(ValueCodecs().codec({annotation}))"
         _, field, *nested = path.split(".")
         if not nested and field != "id":
             fix += f'; if it need not be stored, declare __transient__ = ("{field}",)'
@@ -120,7 +176,7 @@ def _check_value_classes(path: str, annotation: FieldType, seen: set[type]) -> N
         if issubclass(cls, Entity):
             raise TypeError(
                 f"{path} holds the entity {cls.__name__} in a value object: store only its id, "
-                "or keep a list of children in their parent entity"
+                "or keep the child in a field of its parent entity"
             )
         if cls not in seen:
             seen.add(cls)

@@ -1,5 +1,6 @@
 """The annotated types of the fields of entities and value objects."""
 
+import re
 import sys
 import types
 import typing
@@ -24,6 +25,16 @@ class FieldType:
     kind: Any
     is_optional: bool = False
     error: str | None = None
+
+    def __str__(self) -> str:
+        """Return it as the user would write it, without the names of modules."""
+        text = self.kind.__name__ if isinstance(self.kind, type) else str(self.kind)
+        return re.sub(r"\w[\w.<>]*\.(?=\w)", "", text)
+
+    @property
+    def outer_class(self) -> Any:  # noqa: ANN401  # a class, or a form such as Union
+        """The annotation without its arguments, such as ``list`` for ``list[Line]``."""
+        return typing.get_origin(self.kind) or self.kind
 
     def classes(self) -> list[type]:
         """Return every class in it, such as ``list`` and ``Line`` for ``list[Line]``."""

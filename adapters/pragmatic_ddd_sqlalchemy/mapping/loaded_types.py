@@ -3,7 +3,6 @@
 import collections
 import datetime as dt
 import enum
-import typing
 import uuid
 from collections.abc import Mapping
 from decimal import Decimal
@@ -44,9 +43,10 @@ _OTHER_CLASSES: Mapping[type, str] = {
     dt.time: "sa.Time",
     dt.timedelta: "sa.Interval",
     tuple: _CODEC,
-    set: f"{_CODEC}, and use a frozenset",
+    set: _CODEC,
     frozenset: _CODEC,
 }
+_COLLECTIONS = frozenset({list, tuple, set, frozenset, dict})
 _TYPE_FOR = {**_JSON_CLASSES, **_OTHER_CLASSES}
 _LOST_IN_JSON = (*_OTHER_CLASSES, collections.Counter, collections.defaultdict, collections.deque)
 # Column types whose ``python_type`` is missing or wrong.
@@ -68,16 +68,35 @@ def holds_objects(column_type: _ColumnType) -> bool:
 
 def needed_type(annotation: FieldType, column_type: _ColumnType) -> str | None:
     """Name the right column type, if this one would load another class than the field's."""
+    needed = _needed_type(annotation, column_type)
+    if needed == _CODEC:
+        return f"{_CODEC}, where codec is ValueCodecs().codec({annotation})"
+    return needed
+
+
+def check_codec(path: str, annotation: FieldType, column: sa.Column[Any]) -> None:
+    """Warn if a codec expects another collection than its field's annotation."""
+    if isinstance(column.type, ValueObjectType):
+        stored = FieldType(column.type.codec.kind)
+        classes = {annotation.outer_class, stored.outer_class}
+        if len(classes) > 1 and classes <= _COLLECTIONS:
+            warn_once(
+                f"{path} is annotated as {annotation}, but {column} stores only {stored}",
+                f"give the column the type ValueObjectType(ValueCodecs().codec({annotation}))",
+            )
+
+
+def _needed_type(annotation: FieldType, column_type: _ColumnType) -> str | None:
     item_type = column_type.item_type if isinstance(column_type, sa.ARRAY) else column_type
     if holds_objects(item_type):
         return None
-    outer_class = typing.get_origin(annotation.kind) or annotation.kind
+    outer_class = annotation.outer_class
     for cls in annotation.classes():
         if needed := _needed_for_class(cls, item_type):
-            return needed if cls is outer_class else f"{_CODEC}, and use a tuple"
+            return needed if cls is outer_class else _CODEC
     if isinstance(column_type, sa.JSON):
         if any(issubclass(key, int | float) for key in annotation.key_classes()):
-            return f"{_CODEC} and use a tuple of pairs, or use str keys, as JSON does"
+            return _CODEC  # JSON would load the keys as strings
         return None
     if _loaded_class(column_type) in (object, outer_class):
         return None
@@ -132,7 +151,7 @@ def _needed_for_class(cls: type, column_type: _ColumnType) -> str | None:
     if field_names(cls):
         return _CODEC
     if isinstance(column_type, sa.JSON) and issubclass(cls, _LOST_IN_JSON):
-        return _TYPE_FOR.get(cls, f"{_CODEC}, and use a tuple")
+        return _TYPE_FOR.get(cls, f"{_CODEC}, and use a list or a dict")
     return None
 
 

@@ -131,7 +131,10 @@ def _on_transaction(session: Session, transaction: SessionTransaction) -> None:
 
 def _adopt(session: Session) -> bool:
     """Give a session the outbox of its class or engine; return whether there is one."""
-    attachment = getattr(session, _ATTACHMENT, None) or _attachment_of_binds(session)
+    engine = None
+    attachment = getattr(session, _ATTACHMENT, None)
+    if attachment is None:
+        engine, attachment = _attachment_of_binds(session)
     if attachment is None or session.info.get(HANDLES_EVENTS):
         return False
     is_new = not isinstance(session, OutboxSession)
@@ -139,6 +142,7 @@ def _adopt(session: Session) -> bool:
         session.__class__ = _adopted_class(type(session))
     adopted = cast("OutboxSession", session)
     adopted.outbox_attachment = attachment
+    adopted.outbox_engine = engine
     if is_new:
         hooks.listen_to_commits(adopted)
         adopted.outbox_work.adopt(adopted)
@@ -152,7 +156,7 @@ def _adopted_class(kind: type[Session]) -> type[Session]:
     return cast("type[Session]", vars(kind)[_ADOPTED_CLASS])
 
 
-def _attachment_of_binds(session: Session) -> Attachment | None:
+def _attachment_of_binds(session: Session) -> tuple[sa.Engine, Attachment] | tuple[None, None]:
     for bind in _binds(session):
         engine = bind.engine
         attachment: Attachment | None = getattr(engine, _ATTACHMENT, None) or getattr(
@@ -161,8 +165,8 @@ def _attachment_of_binds(session: Session) -> Attachment | None:
         if attachment is not None:
             if session.bind is not bind:
                 session.bind_table(attachment.table, bind)
-            return attachment
-    return None
+            return engine, attachment
+    return None, None
 
 
 def _binds(session: Session) -> Iterator[sa.Engine | sa.Connection]:

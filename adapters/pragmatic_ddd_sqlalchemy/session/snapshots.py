@@ -35,6 +35,7 @@ from pragmatic_ddd_sqlalchemy.session.children import (
     holds_children,
     root_mappers,
 )
+from pragmatic_ddd_sqlalchemy.session.composites import warn_of_optional_composites
 from pragmatic_ddd_sqlalchemy.session.fingerprints import (
     IMMUTABLE,
     Comparison,
@@ -281,6 +282,7 @@ class _AggregateMappers:
             self.inspected.add(mapper)
             sa.event.listen(mapper, "before_update", restore_row, raw=True)
             sa.event.listen(mapper, "load", _note_streaming, raw=True)
+            warn_of_optional_composites(mapper)
             if mutable := _find_mutable_attributes(mapper):
                 mutable.listen(mapper)
         for relationship in filter(holds_children, declared_relationships(mapper)):

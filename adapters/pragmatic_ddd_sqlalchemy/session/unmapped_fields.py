@@ -10,7 +10,7 @@ import inspect
 import re
 import sys
 import textwrap
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,8 @@ from sqlalchemy.orm import Mapper
 
 from pragmatic_ddd.domain import AggregateRoot, Entity, Saga
 from pragmatic_ddd.domain.annotations import annotations_of
-from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
+from pragmatic_ddd.domain.constructors import custom_constructor
+from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped, mangled
 from pragmatic_ddd_sqlalchemy.session.children import (
     CHILD,
     Relationship,
@@ -73,9 +74,10 @@ def unmapped_aggregate_fields(metadata: sa.MetaData) -> list[UnmappedField]:
 
 
 def warn_of_unmapped_fields(metadata: sa.MetaData) -> None:
-    """Log the result of ``unmapped_aggregate_fields``."""
+    """Log the result of ``unmapped_aggregate_fields``, except for what ``map_aggregate`` has."""
     for field in unmapped_aggregate_fields(metadata):
-        field.warn()
+        if not field.is_reported_by_mapping:
+            field.warn()
 
 
 def find_unmapped(roots: Iterable[Mapper[Any]]) -> list[UnmappedField]:
@@ -117,20 +119,29 @@ def _is_from_other_package(base: type, cls: type) -> bool:
     return is_installed and base.__module__.partition(".")[0] != cls.__module__.partition(".")[0]
 
 
-def unmapped_attributes(cls: type, owners: Iterable[type] | None = None) -> set[str]:
-    """Return what the user's code declares or assigns, and is neither mapped nor transient."""
+def unmapped_attributes(
+    cls: type, owners: Iterable[type] | None = None, *, with_constructors: bool = True
+) -> set[str]:
+    """Return what the user's code declares or assigns, and is neither mapped nor transient.
+
+    The constructors are an entity's ``__init__``, and any method as far as it creates an instance.
+    """
     names: set[str] = set()
     rebuilt: set[str] = set()
     for owner in cls.__mro__ if owners is None else owners:
         if owner.__module__.partition(".")[0] in _LIBRARIES:
             continue
         names.update(_declared_fields(owner))
-        for method in _methods(owner):
+        for method, is_bound in _methods(owner):
+            variables = set(_new_instances(cls, method)) if with_constructors else set()
+            is_constructor = method.name == "__init__" and issubclass(owner, Entity)
+            if is_bound and (with_constructors or not is_constructor):
+                variables.add("self")
             is_reconstructor = any(
                 "reconstructor" in ast.unparse(node) for node in method.decorator_list
             )
             (rebuilt if is_reconstructor else names).update(
-                _assigned_attributes(cls, owner, method)
+                _assigned_attributes(cls, owner, method, variables)
             )
     names -= rebuilt
     names -= {"id", "version"}  # the primary key replaces one, and the other has its own warning
@@ -150,16 +161,38 @@ def _declared_fields(owner: type) -> Iterator[str]:
             yield name
 
 
-def _methods(owner: type) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
+def _methods(owner: type) -> Iterator[tuple[ast.FunctionDef | ast.AsyncFunctionDef, bool]]:
+    """Yield the definition of each method, and whether it takes ``self``."""
     members = dict(vars(owner))
-    if (mapper := members.get("__mapper__")) is not None:  # mapping has replaced the constructor
+    if (constructor := custom_constructor(owner)) is not None:
+        members["__init__"] = constructor
+    elif (mapper := members.get("__mapper__")) is not None:  # mapping has replaced the constructor
         members["__init__"] = mapper.class_manager.original_init
     for member in members.values():
         function = member.fset if isinstance(member, property) else member
+        is_bound = not isinstance(member, classmethod | staticmethod)
+        if not is_bound:
+            function = member.__func__
         if inspect.isfunction(function):
             definition = _parse(function)
             if isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef):
-                yield definition
+                yield definition, is_bound
+
+
+def _new_instances(cls: type, method: ast.AST) -> Iterator[str]:
+    """Yield the variables that get a new instance, as in ``order = cls(...)``."""
+    classes = {"cls", "type(self)", "self.__class__", *(owner.__name__ for owner in cls.__mro__)}
+    for node in ast.walk(method):
+        match node:
+            case (
+                ast.Assign(targets=[ast.Name(id=variable)], value=ast.Call() as call)
+                | ast.AnnAssign(target=ast.Name(id=variable), value=ast.Call() as call)
+            ):
+                called = ast.unparse(call.func)
+                if called.endswith(".__new__") and call.args:
+                    called = ast.unparse(call.args[0])
+                if called in classes:
+                    yield variable
 
 
 @functools.lru_cache(maxsize=1000)
@@ -170,14 +203,15 @@ def _parse(function: Callable[..., object]) -> ast.stmt | None:
         return None
 
 
-def _assigned_attributes(cls: type, owner: type, method: ast.AST) -> Iterator[str]:
+def _assigned_attributes(
+    cls: type, owner: type, method: ast.AST, variables: Collection[str]
+) -> Iterator[str]:
     for node in ast.walk(method):
         match node:
-            case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
-                is_mangled = name.startswith("__") and not name.endswith("__")
-                yield f"_{owner.__name__.lstrip('_')}{name}" if is_mangled else name
-            case ast.Attribute(value=ast.Name(id="self"), attr=name) if name in _AUDIT_METHODS:
-                if getattr(cls, name, None) is getattr(Entity, name):
+            case ast.Attribute(value=ast.Name(id=variable), attr=name) if variable in variables:
+                if isinstance(node.ctx, ast.Store):
+                    yield mangled(owner, name)
+                elif name in _AUDIT_METHODS and getattr(cls, name, None) is getattr(Entity, name):
                     yield _AUDIT_METHODS[name]
 
 

@@ -21,7 +21,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.domain import AggregateRoot, Saga
-from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd.domain.aggregate import read_loaded_versions_with, version_mismatch
 from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
@@ -54,6 +54,7 @@ def track_writes() -> None:
         event.listen(AggregateRoot, name, listener, propagate=True)
     event.listen(Mapper, "after_configured", forget_mappings)
     report_repetition()
+    read_loaded_versions_with(_version_at_load)
 
 
 @functools.lru_cache(maxsize=1000)
@@ -230,6 +231,8 @@ def _after_update(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
         before = work.versions_to_update.pop(state, None)
         version = _loaded_version(mapper, state)
         _check_version_not_lower(aggregate, before, version)
+        if work.stack is not None:
+            work.stack.frames[-1].loaded_versions.setdefault(state.key, before)
         if version != before or (_has_no_counter(mapper) and _has_net_changes(aggregate)):
             work.written(state, _write(connection, version, aggregate))
 
@@ -304,12 +307,27 @@ def _committed_version(mapper: AnyMapper, state: State) -> object:
     return next(iter(history.deleted or history.unchanged or ()), None)
 
 
+def _version_at_load(aggregate: AggregateRoot) -> object:
+    """Return the version before the writes of the transaction, or of its joined command."""
+    state: State = attributes.instance_state(aggregate)
+    work = _work_of(state)
+    stack = None if work is None else work.stack
+    if state.key is None or (stack is not None and stack.has_inserted(state)):
+        return 0
+    if version_key(state.mapper) is None:  # a repository may advance a plain column
+        return aggregate.version if "version" in state.mapper.column_attrs else None
+    for frame in () if stack is None else stack.frames[stack.first_frame :]:
+        if state.key in frame.loaded_versions:
+            return frame.loaded_versions[state.key]
+    return _committed_version(state.mapper, state)
+
+
 def _check_version_not_lower(aggregate: AggregateRoot, before: object, version: object) -> None:
     if isinstance(before, int) and isinstance(version, int) and version < before:
-        raise UnitOfWorkError(
-            f"{type(aggregate).__name__} {id_of(aggregate)!r} is stored with version {before} and "
-            f"cannot go back to version {version}: do not call mark_new() on a loaded aggregate"
-        )
+        error = version_mismatch(aggregate, expected=version, actual=before)
+        if version == 0:
+            error.add_note("mark_new() assigns version 0, so call it only on a copy")
+        raise error
 
 
 def _has_no_counter(mapper: AnyMapper) -> bool:

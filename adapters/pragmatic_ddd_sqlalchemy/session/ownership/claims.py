@@ -68,10 +68,12 @@ class Decision:
                     moves[child, relationship] = move
         for (child, relationship), (former, owner) in moves.items():
             _remove(former, relationship, child.obj())
+            place = "list" if relationship.uselist else "field"
+            steps = "remove it and then append it" if relationship.uselist else "set that to None"
             warn_once(
                 f"one {child.class_.__name__} has moved from {_path(former, relationship)} to "
-                f"{_path(owner, relationship)}, although it was still in the first list",
-                "to move a child, remove it and then append it; to copy it, create a new one",
+                f"{_path(owner, relationship)}, although it was still in the first {place}",
+                f"to move a child, {steps}; to copy it, create a new one",
             )
         return bool(moves)
 

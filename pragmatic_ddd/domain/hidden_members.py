@@ -1,0 +1,35 @@
+"""Warns about a field that has the name of a method or a property of the library's base class."""
+
+import inspect
+import logging
+
+from pragmatic_ddd.domain.annotations import annotations_of
+
+_logger = logging.getLogger(__name__)
+
+
+def warn_of_hidden_members(cls: type, base: type) -> None:
+    """Warn about each field of a new subclass of ``base`` that its parents do not have."""
+    parents = [parent for parent in cls.__bases__ if issubclass(parent, base)]
+    checked = {owner for parent in parents for owner in parent.__mro__}
+    for owner in cls.__mro__:
+        for name in () if owner in checked else _fields_of(owner):
+            member = None if name.startswith("_") else inspect.getattr_static(base, name, None)
+            if isinstance(member, property) or inspect.isfunction(member):
+                _logger.warning(
+                    "the field %s.%s hides %s.%s, which the library uses: rename the field",
+                    cls.__qualname__,
+                    name,
+                    base.__name__,
+                    name,
+                )
+
+
+def _fields_of(owner: type) -> list[str]:
+    """Return the annotated names, and the plain values, such as ``sa.Column(...)``."""
+    values = [
+        name
+        for name, value in vars(owner).items()
+        if not (callable(value) or hasattr(type(value), "__get__"))
+    ]
+    return list(dict.fromkeys([*annotations_of(owner), *values]))
