@@ -3,7 +3,7 @@
 import datetime as dt
 import enum
 from decimal import Decimal
-from typing import assert_type
+from typing import Any, assert_type
 
 import attrs
 import sqlalchemy as sa
@@ -36,6 +36,8 @@ def a_column_has_the_type_of_its_values(values: ValueCodecs) -> None:
     assert_type(ValueObjectType(values.codec(Money)), ValueObjectType[Money])
     prices = ValueObjectType(values.codec(tuple[Money, ...]))
     assert_type(sa.column("prices", prices), sa.ColumnClause[tuple[Money, ...]])
+    assert_type(ValueObjectType(values.codec(list[Money])), ValueObjectType[list[Money]])
+    assert_type(ValueObjectType(values.codec(Money | Status)), ValueObjectType[Any])
     EnumValueType(Money)  # type: ignore[type-var]
 
 

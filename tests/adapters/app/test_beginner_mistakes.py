@@ -166,14 +166,14 @@ def test_a_job_without_a_name_is_told_to_get_one(new_app, events, error):
         new_app(events=events, routers=[router_for(Unnamed)], durable=True)
 
 
-def test_a_base_class_is_told_to_list_its_subclasses(new_app):
+def test_a_base_class_is_told_to_be_listed(new_app):
     class MailJob(Job):
         pass
 
     class SendMail(MailJob, name="beginner.send-mail"):
         pass
 
-    with pytest.raises(SubscriptionError, match=r"add the subclasses of .*MailJob to Application"):
+    with pytest.raises(SubscriptionError, match=r"MailJob to Application.*brings its subclasses"):
         new_app(events=[OrderPaid], routers=[router_for(MailJob)], durable=True)
     new_app(events=[SendMail], routers=[router_for(MailJob)], durable=True)
 

@@ -130,9 +130,7 @@ def test_a_loaded_aggregate_is_not_stored_as_a_new_one(any_shop: Shop) -> None:
         order = work.get(Order, "o1")
         order.mark_new()
         order.pay()
-        with pytest.raises(
-            UnitOfWorkError, match="'o1' is stored with version 1 and cannot go back"
-        ):
+        with pytest.raises(UnitOfWorkError, match=r"(?s)'o1' has version 1.*mark_new\(\) assigns"):
             work.commit()
 
     assert any_shop.orders() == {"o1": (False, 1)}

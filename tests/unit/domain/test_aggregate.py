@@ -8,7 +8,7 @@ import pytest
 
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, MessageCode, TriggeredEvents
 from pragmatic_ddd.domain.aggregate import observe_collection
-from pragmatic_ddd.errors import ForeignEventError
+from pragmatic_ddd.errors import ForeignEventError, VersionMismatchError
 
 
 class OrderPaid(DomainEvent, name="shop.order.paid"):
@@ -332,3 +332,34 @@ def test_events_raised_after_a_mark_can_be_discarded() -> None:
     events.drain()
     events.reset(mark)
     assert events.snapshot() == (first,)
+
+
+def test_expect_version_compares_the_version() -> None:
+    order = Order(id="1", version=3)
+    order.expect_version(3)
+
+    with pytest.raises(VersionMismatchError, match="'1' has version 3, but version 2 was expected"):
+        order.expect_version(2)
+    for invalid in ("3", True, None):
+        with pytest.raises(TypeError, match="must be an int"):
+            order.expect_version(invalid)
+
+
+def test_a_field_that_hides_a_member_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+    class Flags:
+        broken_rules = ()
+
+    class Seller(Flags, AggregateRoot):
+        is_new: bool
+        version: int = 0
+        is_deleted: bool = False
+
+        @property
+        def old_version(self) -> int:
+            return self.version
+
+    class Dealer(Seller):
+        pass
+
+    hidden = [message.partition(" hides ")[2].partition(",")[0] for message in caplog.messages]
+    assert hidden == ["AggregateRoot.is_new", "AggregateRoot.broken_rules"]

@@ -30,7 +30,6 @@ def engine(tmp_path):
         ({"engine": sa.create_engine("postgresql+asyncpg://")}, "asyncpg is an async driver"),
         ({"metadata": Base}, r"such as Base\.metadata"),
         ({"events": Paid}, "events must be a list"),
-        ({"events": []}, "events must be a list .* got no classes"),
         ({"events": [Paid, Order]}, r"events must be a list .* got .*Order\b.* among them"),
         ({"roles": ["publish"]}, "roles must be among write, relay, consume, got 'publish'"),
         ({"roles": None}, "roles must be"),

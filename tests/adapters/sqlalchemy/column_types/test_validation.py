@@ -411,7 +411,7 @@ class _Everything(enum.Flag):
         (lambda: ExactDecimalType(5.0, 2), "precision = 5.0: expected an int"),  # type: ignore[arg-type]  # intentional
         (lambda: ValueObjectType(Note), "codec = <class Note>: expected a ValueCodec"),  # type: ignore[arg-type]  # intentional
         (lambda: ValueObjectType(_VALUES.codec(_Mutable)), "_Mutable is mutable"),
-        (lambda: ValueObjectType(_VALUES.codec(list[Note])), r"list\[.*\] is mutable"),
+        (lambda: ValueObjectType(_VALUES.codec(list[_Mutable])), "_Mutable is mutable"),
         (
             lambda: ValueObjectType(_VALUES.codec(tuple[_Mutable, ...])),
             "_Mutable is mutable",

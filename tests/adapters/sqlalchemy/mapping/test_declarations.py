@@ -15,8 +15,10 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, DomainError, Entity, check_invariants, invariant
-from pragmatic_ddd_sqlalchemy import map_aggregate
+from pragmatic_ddd_orjson import ValueCodecs
+from pragmatic_ddd_sqlalchemy import ValueObjectType, map_aggregate
 from pragmatic_ddd_sqlalchemy.column_types import ExactDecimalType, UtcInstantType
+from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 from tests.adapters.sqlalchemy.mapping.tours import (
     Contact,
     Currency,
@@ -48,6 +50,10 @@ class Sku(str):
 
 
 class Line(Entity):
+    pass
+
+
+class Gift(Entity):
     pass
 
 
@@ -88,16 +94,17 @@ def round_trip(order, orders):
         ({"offer": Offer}, {"offer_price_amount": sa.Numeric}, "orders.offer_price_currency"),
         ({"total": "Unknown"}, {}, "name 'Unknown' is not defined"),
         ({"total": Money}, {"total": sa.JSON}, "ValueObjectType(codec)"),
-        ({"fees": list[Money]}, {"fees": sa.JSON}, "and use a tuple"),
+        ({"fees": list[Money]}, {"fees": sa.JSON}, "ValueCodecs().codec(list[Money])"),
+        ({"fees": set[Money]}, {}, "ValueObjectType(ValueCodecs().codec(set[Money]))"),
         ({"tags": set[str]}, {"tags": sa.JSON}, "ValueObjectType(codec)"),
         ({"unit": Currency | None}, {"unit": sa.Text}, "EnumValueType(Currency)"),
         ({"unit": typing.NewType("Unit", Currency)}, {"unit": sa.Text}, "EnumValueType(Currency)"),
         ({"unit": Currency}, {"unit": sa.Enum(uuid.SafeUUID)}, "EnumValueType(Currency)"),
-        ({"stock": list[dict[int, str]]}, {"stock": sa.JSON}, "use str keys"),
+        ({"stock": list[dict[int, str]]}, {"stock": sa.JSON}, "codec(list[dict[int, str]])"),
         ({"stock": collections.Counter[str]}, {"stock": sa.JSON}, "ValueObjectType(codec)"),
-        ({"days": list[dt.date]}, {"days": sa.JSON}, "and use a tuple"),
+        ({"days": list[dt.date]}, {"days": sa.JSON}, "codec(list[date])"),
         ({"tags": list[str]}, {"tags": sa.Text}, "the type sa.JSON"),
-        ({"tags": set[str]}, {"tags": sa.ARRAY(sa.Text)}, "use a frozenset"),
+        ({"tags": set[str]}, {"tags": sa.ARRAY(sa.Text)}, "codec(set[str])"),
         ({"price": Decimal}, {"price": sa.Float}, "the type ExactDecimalType"),
         ({"price": float}, {"price": ExactDecimalType(9, 2)}, "the type sa.Double"),
         ({"due": dt.datetime}, {"due": sa.Date}, "the type UtcInstantType"),
@@ -111,7 +118,10 @@ def round_trip(order, orders):
         ({"tour": Tour}, {}, "store only its id"),
         ({"lines": list[Line]}, {}, "pass children={Line: table}"),
         ({"lines": dict[str, Line]}, {}, "must be annotated as list[Line]"),
-        ({"line": Line | None}, {}, "must be annotated as list[Line]"),
+        ({"lines": set[Line]}, {}, "but is set[Line]: for a set, a dictionary"),
+        ({"lines": list[Line] | None}, {}, "but is a list that can be None"),
+        ({"lines": list[Line | Gift]}, {}, "holds Line and Gift, but a field can hold only one"),
+        ({"line": Line | None}, {}, "pass children={Line: table}"),
     ],
 )
 def test_a_field_that_cannot_be_stored_is_named(fields, columns, message):
@@ -124,6 +134,8 @@ def test_a_field_that_cannot_be_stored_is_named(fields, columns, message):
     [
         ({}, {}, "children has Line, but no field"),
         ({"lines": list[Line], "gifts": list[Line]}, {}, "both hold Line"),
+        ({"lines": list[Line], "gift": Line | None}, {}, "both hold Line"),
+        ({"line": Line}, {"order_id": sa.Integer}, "one foreign key from lines to orders"),
         ({"lines": list[Line]}, {"order_id": sa.Integer}, "one foreign key from lines to orders"),
         ({"lines": list[Line]}, {"id": sa.Uuid}, "would be loaded in another order"),
     ],
@@ -283,3 +295,67 @@ def test_an_attribute_that_only_a_method_assigns_needs_a_column():
     map_aggregate(Order, orders)
 
     assert round_trip(Order(id=1), orders)._reason == "none"
+
+
+@pytest.mark.parametrize(
+    ("annotation", "message"),
+    [
+        ("Order", "Node.other refers to its parent Order"),
+        ("list[Node]", "Node.other makes a tree of Node"),
+        ("Node | None", "Node.other makes a tree of Node"),
+    ],
+)
+def test_a_child_that_refers_back_is_named(annotation, message):
+    node = type("Node", (Entity,), {"__annotations__": {"other": annotation}})
+    orders = orders_with()
+    nodes = table("nodes", orders.metadata, order_id=sa.ForeignKey(orders.c.id))
+
+    with pytest.raises(TypeError, match=message):
+        map_aggregate(root_with(nodes=list[node]), orders, children={node: nodes})
+
+
+def test_a_subclass_is_named_as_a_limit():
+    class Step(Entity):
+        pass
+
+    class LastStep(Step):
+        pass
+
+    root = root_with(steps=list[Step])
+    orders = orders_with()
+    steps = table("steps", orders.metadata, order_id=sa.ForeignKey(orders.c.id))
+    last_steps = table("last_steps", orders.metadata, order_id=sa.ForeignKey(orders.c.id))
+    for children in ({LastStep: last_steps}, {Step: steps, LastStep: last_steps}):
+        with pytest.raises(TypeError, match="does not map subclasses"):
+            map_aggregate(root, orders, children=children)
+    map_aggregate(root, orders, children={Step: steps})
+
+    class LaterStep(Step):
+        pass
+
+    for subclass in (LastStep, LaterStep):
+        with pytest.raises(TypeError, match=f"{subclass.__name__} is a subclass of a mapped class"):
+            subclass(id=2)
+
+
+def test_a_private_id_field_is_named_as_a_limit():
+    with pytest.raises(TypeError, match="such as _id and the inherited id"):
+        root_with(_id=int)
+
+
+@pytest.mark.parametrize(
+    ("default", "warns"), [({}, True), ({"version": 1}, True), ({"version": 0}, False)]
+)
+def test_a_redeclared_version_needs_the_default_zero(default, warns, caplog):
+    warn_once.cache_clear()
+    members = {"__annotations__": {"version": int}, **default}
+    map_aggregate(type("Document", (AggregateRoot,), members), orders_with())
+
+    assert ("Document redeclares version" in caplog.text) is warns
+
+
+def test_a_codec_for_another_collection_is_reported(caplog):
+    fees = ValueObjectType(ValueCodecs().codec(tuple[Money, ...]))
+    map_aggregate(root_with(fees=list[Money]), orders_with(fees=fees))
+
+    assert "Order.fees is annotated as list[Money], but orders.fees stores only" in caplog.text

@@ -66,7 +66,7 @@ def test_a_value_object_can_contain_its_own_class():
 def test_a_table_of_value_objects_is_rejected_with_the_alternatives():
     orders = orders_with()
     fees = table("fees", orders.metadata)
-    with pytest.raises(TypeError, match=re.escape("tuple[Money, ...]")):
+    with pytest.raises(TypeError, match=re.escape("list[Money]")):
         map_aggregate(root_with(fees=list[Money]), orders, children={Money: fees})
 
 

@@ -61,6 +61,35 @@ def a_number(program):
     return program.random.choice([2, 3, 4, 5, 6, 7, 8, 99])
 
 
+def a_change_of_values(program, variable):
+    """Return a statement that changes a collection of value objects, mostly in place."""
+    program.has_changed_in_place = True
+    bid = f"Bid({a_number(program)})"
+    changes = [
+        f"{variable}.bids.append({bid})",
+        f"{variable}.bids += [{bid}]",
+        f"{variable}.bids = [{bid}, *{variable}.bids]",
+        f"{variable}.bids[:1] = [{bid}]",
+        f"{variable}.bids.reverse()",
+        f"{variable}.bids.clear()",
+        f'{variable}.holds.setdefault("x", set()).add({bid})',
+        f'{variable}.holds.get("x", set()).discard(Bid(1))',
+        f'{variable}.holds["y"] = {{{bid}}}',
+        f'{variable}.holds.pop("x", None)',
+    ]
+    return program.random.choice(changes)
+
+
+def a_root_with_shipment(program):
+    """Return an order's variable. The mapped order must show the same shipment as the plain one."""
+    variable = a_root(program)
+    shipment = program.value(f"{variable}.shipment")
+    require(shipment is not None and shipment not in program.state.shared_children())
+    condition = f'{variable}.shipment.sku == "{shipment.sku}"'
+    program.run_on_mapped(f'assert {condition}, "a single child differs"')
+    return variable
+
+
 def a_json_list(program, variable):
     program.has_changed_in_place = True
     if program.random.random() < 0.5:
@@ -91,6 +120,8 @@ def new_identity(program):
 
 def new_child(program, path, identity=None):
     identity = identity or new_identity(program)
+    if path.endswith("shipment"):
+        return f"Shipment({identity}, quantity=2)"
     if path.endswith("options"):
         return f"Option({identity}, quantity=2)"
     options = new_child(program, "options") if program.random.random() < 0.3 else ""
@@ -101,8 +132,12 @@ def prepare_to_share(program, path):
     """Make the owner of this list the former parent of its children, by a flush if it is new."""
     children = program.children(path)
     require_unshared(program, path)
+    make_former_parent(program, path.rpartition(".")[0], children)
+
+
+def make_former_parent(program, variable, children):
     state = program.state
-    parent = program.value(path.rpartition(".")[0])
+    parent = program.value(variable)
     is_stored_here = all(
         state.stored_parents.get(child) is parent and state.former_parents[child] is parent
         for child in children

@@ -2,12 +2,15 @@
 
 from tests.model.aggregates.differential.operands import (
     a_change_in_place,
+    a_change_of_values,
     a_json_list,
     a_list,
     a_number,
     a_root,
+    a_root_with_shipment,
     an_index,
     bind_line,
+    make_former_parent,
     new_child,
     new_id,
     new_identity,
@@ -21,6 +24,7 @@ from tests.model.aggregates.differential.program import NotApplicableError, Plan
 from tests.model.aggregates.differential.scenario import draw
 
 _FLUSHES = ("session.flush()", "session.scalars(sa.select(Order.id)).all()")
+_EMPTY_FIELDS = 'details={"tags": []}, bids=[], holds={}, shipment=None'
 
 
 def run_operations(program):
@@ -150,6 +154,10 @@ def append_then_remove(program):
     program.run(f"{target}.append(child)")
     _maybe_flush(program)
     path = program.random.choice([source, target])
+    if program.style.has_backrefs and not program.has_session:
+        # Undoing the move would set the child's parent to None, while the first list, which a
+        # detached backref cannot find, still shows the child. The reference takes precedence.
+        path = source
     if program.value(f"child in {path}"):  # back_populates may have removed it
         program.run(f"{path}.remove(child)")
 
@@ -271,7 +279,7 @@ def order_again(program):
         _add_order(program, f"list({variable}.lines)")
     else:
         name = f"order{next(program.numbers)}"
-        program.run(f'{name} = evolve({variable}, id="{name}", details={{"tags": []}})')
+        program.run(f'{name} = evolve({variable}, id="{name}", {_EMPTY_FIELDS})')
         program.add_root(name)
 
 
@@ -281,6 +289,50 @@ def append_evolved_line(program):
     line = bind_line(program, path)
     prepare_to_share(program, f"{line}.options")
     program.run(f"{path}.append(evolve({line}, {new_identity(program)}, notes=[]))")
+
+
+def assign_shipment(program):
+    require_no_sharing(program)
+    path = f"{a_root(program)}.shipment"
+    _run_any(program, f"{path} = {new_child(program, path)}", f"{path} = None")
+
+
+def change_shipment(program):
+    path = f"{a_root_with_shipment(program)}.shipment"
+    _run_any(
+        program,
+        f"{path}.quantity = {a_number(program)}",
+        f"{path} = evolve({path}, quantity=4)",
+        f"{path} = evolve({path}, {new_identity(program)})",
+        f"{path} = {path}",
+    )
+
+
+def move_shipment(program):
+    """Give a shipment to an order that may have one, before or after it leaves its own order."""
+    require_no_sharing(program)
+    source = a_root_with_shipment(program)
+    target = a_root(program, other_than=[f"{source}.lines"])
+    program.run(f"child = {source}.shipment")
+    match program.random.choice(["clear first", "assign first", "share", "exchange"]):
+        case "clear first":
+            program.run(f"{source}.shipment = None")
+            _maybe_flush(program)
+            program.run(f"{program.random.choice([source, target, target])}.shipment = child")
+        case "assign first":
+            program.run(f"{target}.shipment = child")
+            _maybe_flush(program)
+            program.run(f"{program.random.choice([source, source, target])}.shipment = None")
+        case "share":
+            make_former_parent(program, source, [program.value("child")])
+            program.run(f"{target}.shipment = child")
+        case "exchange":
+            require(not program.style.has_constraints)  # the database checks each row's key
+            program.run(f"{source}.shipment, {target}.shipment = {target}.shipment, child")
+
+
+def change_values(program):
+    program.run(a_change_of_values(program, a_root(program)))
 
 
 def copy_object(program):
@@ -411,7 +463,8 @@ def discard_change(program):
     require(_can_reload(program))
     variable = a_root(program)
     if not program.scenario.is_large and program.random.random() < 0.5:
-        change = a_change_in_place(program, a_json_list(program, variable))
+        in_json = a_change_in_place(program, a_json_list(program, variable))
+        change = program.random.choice([in_json, a_change_of_values(program, variable)])
     else:
         path = f"{variable}.lines"
         changes = [
@@ -503,6 +556,10 @@ OPERATIONS = {
     merge_orders: 2,
     order_again: 1,
     append_evolved_line: 1,
+    assign_shipment: 4,
+    change_shipment: 4,
+    move_shipment: 6,
+    change_values: 6,
     copy_object: 2,
     assign: 4,
     change_all_children: 2,
@@ -526,7 +583,7 @@ OPERATIONS = {
 
 def _add_order(program, lines, order_id=None):
     variable = f"order{next(program.numbers)}"
-    fields = f'id="{order_id or variable}", priority=7, details={{"tags": []}}, lines={lines}'
+    fields = f'id="{order_id or variable}", priority=7, {_EMPTY_FIELDS}, lines={lines}'
     program.run(f"{variable} = Order({fields})")
     program.add_root(variable)
 

@@ -15,6 +15,13 @@ class Option:
 
 
 @attrs.define(eq=False, kw_only=True)
+class Shipment:
+    id: int | None = None
+    sku: str
+    quantity: int
+
+
+@attrs.define(eq=False, kw_only=True)
 class Line:
     id: int | None = None
     sku: str
@@ -29,16 +36,31 @@ class Order:
     id: str
     priority: int
     details: dict
+    bids: list
+    holds: dict
     lines: list = attrs.field(converter=list)
+    shipment: Shipment | None
+
+
+CLASSES = {plain_class.__name__: plain_class for plain_class in (Order, Line, Option, Shipment)}
 
 
 def children_of(parent):
-    return parent.lines if isinstance(parent, Order) else parent.options
+    if isinstance(parent, Order):
+        return [*parent.lines, *filter(None, [parent.shipment])]
+    return parent.options
+
+
+def _remove(parent, child):
+    if isinstance(child, Shipment):
+        parent.shipment = None
+    else:
+        (parent.lines if isinstance(child, Line) else parent.options).remove(child)
 
 
 def evolve(original, **changes):
     """Do what ``attrs.evolve`` does, also for a declarative class."""
-    plain_class = {"Order": Order, "Line": Line, "Option": Option}[type(original).__name__]
+    plain_class = CLASSES[type(original).__name__]
     fields = {name: getattr(original, name) for name in attrs.fields_dict(plain_class)}
     return type(original)(**(fields | changes))
 
@@ -120,7 +142,7 @@ class PlainState:
             elif len(parents) > 2 or former_parent not in parents:
                 decision.sharing = f"{child.sku} is listed by two new parents"
             else:
-                children_of(former_parent).remove(child)
+                _remove(former_parent, child)
                 decision.has_moved_child = True
                 # A parent that got the child in this transaction, before a flush, is both a former
                 # and a new parent.

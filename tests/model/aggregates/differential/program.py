@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import AggregateNotFoundError, ConcurrencyError, PragmaticError
 from tests.model.aggregates.differential import plain
-from tests.model.aggregates.differential.styles import OrderTouched, mapped_classes
+from tests.model.aggregates.differential.styles import Bid, OrderTouched, mapped_classes
 
 
 class NotApplicableError(Exception):
@@ -49,8 +49,8 @@ class Program:
         self.may_warn = False
         self.has_changed_in_place = False
         self.lists_in_use = []
-        common = {"copy": copy, "random": random, "evolve": plain.evolve}
-        self.plain = common | {"Order": plain.Order, "Line": plain.Line, "Option": plain.Option}
+        common = {"copy": copy, "random": random, "evolve": plain.evolve, "Bid": Bid}
+        self.plain = common | plain.CLASSES
         self.mapped = common | mapped_classes(self.style)
         self.mapped |= {"sa": sa, "OrderTouched": OrderTouched, "is_found": _is_found}
         self.use(work=None, session=None)
@@ -105,7 +105,12 @@ class Program:
     def follow_backrefs(self):
         """Copy the moves that ``back_populates`` makes at once, if it knows the former parent."""
         shared = self.state.shared_children()
-        for path in self.lists_in_use if shared else ():
+        loaded_lists = [
+            f"{variable}.lines"
+            for variable in self.state.roots
+            if variable in self.mapped and "lines" in vars(self.mapped[variable])
+        ]
+        for path in [*self.lists_in_use, *loaded_lists] if shared else ():
             shown = {child.sku for child in eval(path, self.mapped)}
             children = self.value(path)
             children[:] = [child for child in children if child.sku in shown or child not in shared]

@@ -6,8 +6,8 @@ import json
 import attrs
 import sqlalchemy as sa
 
-from tests.model.aggregates.differential.plain import Line, Option, Order
-from tests.model.aggregates.differential.styles import OrderTouched, define_tables
+from tests.model.aggregates.differential.plain import Line, Option, Order, Shipment
+from tests.model.aggregates.differential.styles import Bid, OrderTouched, define_tables
 
 _OPTION_COUNTS = {"a0": 2, "a1": 1, "b0": 1}
 
@@ -30,7 +30,7 @@ class Rows:
         self.engine = engine
         self.outbox = outbox
         metadata = sa.MetaData()
-        self.orders, self.lines, self.options, self.attachments = define_tables(
+        self.orders, self.lines, self.options, self.shipments, self.attachments = define_tables(
             metadata, has_constraints=has_constraints
         )
         metadata.create_all(engine)
@@ -42,7 +42,8 @@ class Rows:
         lines = []
         options = []
         for order_id, line_count in line_counts.items():
-            orders.append({"id": order_id, "version": 3, "priority": 0, "details": {"tags": [1]}})
+            values = {"details": {"tags": [1]}, "bids": [Bid(1)], "holds": {"x": {Bid(1)}}}
+            orders.append({"id": order_id, "version": 3, "priority": 0, **values})
             for line_number in range(line_count):
                 line = _child_row(len(lines) + 1, f"{order_id}{line_number}", line_number)
                 lines.append(line | {"order_id": order_id, "notes": [1]})
@@ -50,12 +51,18 @@ class Rows:
                     option = _child_row(len(options) + 1, f"{line['sku']}.{number}", number)
                     options.append(option | {"line_id": line["id"]})
         attachments = [{"line_id": line["id"]} for line in lines]
+        shipments = [
+            _child_row(number, f"{order_id}-shipment", 0) | {"order_id": order_id}
+            for number, order_id in enumerate("ab", start=1)
+        ]
+        children = (self.attachments, self.options, self.lines, self.shipments)
         with self.engine.begin() as connection:
-            for table in (self.outbox, self.attachments, self.options, self.lines, self.orders):
+            for table in (self.outbox, *children, self.orders):
                 connection.execute(sa.delete(table))
             connection.execute(sa.insert(self.orders), orders)
             connection.execute(sa.insert(self.lines), lines)
             connection.execute(sa.insert(self.options), options)
+            connection.execute(sa.insert(self.shipments), shipments)
             connection.execute(sa.insert(self.attachments), attachments)
 
     def advance_version(self, order_id):
@@ -71,6 +78,7 @@ class Rows:
             option_rows = connection.execute(
                 sa.select(self.options).order_by("position", "id")
             ).all()
+            shipment_rows = connection.execute(sa.select(self.shipments)).all()
             lines_with_attachment = set(connection.scalars(sa.select(self.attachments)))
             event_rows = connection.execute(events).all()
         options = collections.defaultdict(list)
@@ -86,13 +94,22 @@ class Rows:
                 options=options.pop(row.id, []),
             )
             lines[row.order_id].append(line)
+        shipments = collections.defaultdict(list)
+        for row in shipment_rows:
+            shipments[row.order_id].append(Shipment(id=row.id, sku=row.sku, quantity=row.quantity))
         orders = [
             Order(
-                id=row.id, priority=row.priority, details=row.details, lines=lines.pop(row.id, [])
+                id=row.id,
+                priority=row.priority,
+                details=row.details,
+                bids=row.bids,
+                holds=row.holds,
+                lines=lines.pop(row.id, []),
+                shipment=shipments[row.id].pop() if shipments[row.id] else None,
             )
             for row in order_rows
         ]
-        unclaimed = [*lines.values(), *options.values()]
+        unclaimed = [*lines.values(), *options.values(), *shipments.values()]
         return Stored(
             orders=orders,
             versions={row.id: row.version for row in order_rows},

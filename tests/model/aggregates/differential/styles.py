@@ -1,4 +1,4 @@
-"""An order with lines and their options, in each style of mapping."""
+"""An order with lines, their options, a shipment and value objects, in each style of mapping."""
 
 import functools
 import itertools
@@ -9,7 +9,8 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, DomainEvent, Entity, invariant
 from pragmatic_ddd_app import Versioned
-from pragmatic_ddd_sqlalchemy import map_aggregate
+from pragmatic_ddd_orjson import ValueCodecs
+from pragmatic_ddd_sqlalchemy import ValueObjectType, map_aggregate
 
 # One list for all rows, as in ``mapped_column(JSON, default=[])``.
 DEFAULT_NOTES = []
@@ -19,16 +20,27 @@ class OrderTouched(DomainEvent, name="model.order.touched"):
     number: int
 
 
+@attrs.frozen(order=True)
+class Bid:
+    amount: int
+
+
+BIDS = ValueObjectType(ValueCodecs().codec(list[Bid]))
+HOLDS = ValueObjectType(ValueCodecs().codec(dict[str, set[Bid]]))
+
+
 def is_valid(order):
     """The invariant. It reads every level, so that any kind of change can make it false."""
     options = [option for line in order.lines for option in line.options]
-    has_small_quantities = all(child.quantity < 99 for child in [*order.lines, *options])
-    return bool(order.lines) and has_small_quantities and 99 not in order.details["tags"]
+    children = [*order.lines, *options, *filter(None, [order.shipment])]
+    bids = [*order.bids, *(bid for held in order.holds.values() for bid in held)]
+    numbers = [*(child.quantity for child in children), *(bid.amount for bid in bids)]
+    return bool(order.lines) and max([*numbers, *order.details["tags"]]) < 99
 
 
 @attrs.frozen
 class Style:
-    """With ``has_constraints``, foreign keys are NOT NULL and a SKU is unique in its order."""
+    """With ``has_constraints``, foreign keys are NOT NULL, and shipments and SKUs are unique."""
 
     mapping: str
     has_invariant: bool
@@ -56,7 +68,7 @@ STYLES = list(itertools.starmap(Style, itertools.product(_MAPPINGS, [False, True
 
 
 def define_tables(metadata, *, has_constraints):
-    """Return the tables of the orders, lines, options and attachments.
+    """Return the tables of the orders, lines, options, shipments and attachments.
 
     Styles share tables, because creating them is slow. Only ``map_aggregate`` sets the positions.
     """
@@ -87,11 +99,14 @@ def define_tables(metadata, *, has_constraints):
         sa.Column("version", sa.Integer, nullable=False),
         sa.Column("priority", sa.Integer, nullable=False),
         sa.Column("details", sa.JSON, nullable=False),
+        sa.Column("bids", BIDS, nullable=False),
+        sa.Column("holds", HOLDS, nullable=False),
     )
     notes = sa.Column("notes", sa.JSON, nullable=False)
     lines = child_table("lines", "order_id", orders, notes, *_unique_keys(has_constraints))
     options = child_table("options", "line_id", lines)
-    return orders, lines, options, _define_attachments(lines)
+    shipments = child_table("shipments", "order_id", orders, *_one_per_order(has_constraints))
+    return orders, lines, options, shipments, _define_attachments(lines)
 
 
 @functools.cache
@@ -107,6 +122,11 @@ def _domain_classes(style):
         sku: str
         quantity: int
 
+    class Shipment(Entity):
+        id: int | None = None
+        sku: str
+        quantity: int
+
     class Line(Entity):
         id: int | None = None
         sku: str
@@ -118,7 +138,10 @@ def _domain_classes(style):
         id: str
         priority: int
         details: dict[str, list[int]]
+        bids: list[Bid]
+        holds: dict[str, set[Bid]]
         lines: list[Line]
+        shipment: Shipment | None
 
         if style.has_invariant:
 
@@ -127,18 +150,20 @@ def _domain_classes(style):
                 return is_valid(self)
 
     registry = orm.registry()
-    orders, lines, options, _ = define_tables(
+    orders, lines, options, shipments, _ = define_tables(
         registry.metadata, has_constraints=style.has_constraints
     )
     if style.mapping == "map_aggregate":
-        map_aggregate(Order, orders, children={Line: lines, Option: options})
+        map_aggregate(Order, orders, children={Line: lines, Option: options, Shipment: shipments})
     else:
         registry.map_imperatively(Option, options)
         registry.map_imperatively(Line, lines, properties={"options": _children(Option)})
+        registry.map_imperatively(Shipment, shipments)
+        children = {"lines": _children(Line), "shipment": _single_child(Shipment)}
         registry.map_imperatively(
-            Order, orders, version_id_col=orders.c.version, properties={"lines": _children(Line)}
+            Order, orders, version_id_col=orders.c.version, properties=children
         )
-    return Order, Line, Option
+    return Order, Line, Option, Shipment
 
 
 def _declarative_classes(style):
@@ -161,6 +186,15 @@ def _declarative_classes(style):
         if style.has_backrefs:
             line = orm.relationship("Line", back_populates="options")
 
+    class Shipment(Base):
+        __tablename__ = f"{prefix}_shipments"
+        __table_args__ = _one_per_order(style.has_constraints)
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        order_id: orm.Mapped[str] = parent_key("orders")
+        sku: orm.Mapped[str]
+        quantity: orm.Mapped[int]
+        position: orm.Mapped[int] = orm.mapped_column(server_default="0")
+
     class Line(Base):
         __tablename__ = f"{prefix}_lines"
         __table_args__ = _unique_keys(style.has_constraints)
@@ -179,6 +213,9 @@ def _declarative_classes(style):
         id: orm.Mapped[str] = orm.mapped_column(primary_key=True)
         priority: orm.Mapped[int]
         details: orm.Mapped[dict] = orm.mapped_column(sa.JSON)
+        bids: orm.Mapped[list[Bid]] = orm.mapped_column(BIDS)
+        holds: orm.Mapped[dict[str, set[Bid]]] = orm.mapped_column(HOLDS)
+        shipment = _single_child(Shipment)
         lines = _children(Line, "order" if style.has_backrefs else None)
 
         if style.has_invariant:
@@ -188,7 +225,7 @@ def _declarative_classes(style):
                 return is_valid(self)
 
     _define_attachments(Line.__table__)
-    return Order, Line, Option
+    return Order, Line, Option, Shipment
 
 
 def _define_attachments(lines):
@@ -204,6 +241,14 @@ def _children(child_class, back_populates=None):
         order_by=lambda: child_class.sku,  # generated ids would make a seed depend on earlier ones
         back_populates=back_populates,
     )
+
+
+def _single_child(child_class):
+    return orm.relationship(child_class, cascade="all, delete-orphan", uselist=False)
+
+
+def _one_per_order(has_constraints):
+    return (sa.UniqueConstraint("order_id"),) if has_constraints else ()
 
 
 def _unique_keys(has_constraints):

@@ -7,7 +7,7 @@ from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from sqlalchemy.orm import InstanceState
 
 from pragmatic_ddd.errors import ConcurrencyError, PragmaticError
-from tests.model.aggregates.differential.plain import Decision
+from tests.model.aggregates.differential.plain import Decision, children_of
 
 
 def find_fault(command, after, warnings):
@@ -110,7 +110,7 @@ def _is_deep_copy_rejected(error):
 
 def _difference(expected_orders, actual_orders, style):
     lines = [line for order in expected_orders for line in order.lines]
-    children = [*lines, *(option for line in lines for option in line.options)]
+    children = [child for parent in [*expected_orders, *lines] for child in children_of(parent)]
     # A plain object does not learn the id that the database generates.
     skus_without_id = {child.sku for child in children if child.id is None}
     expected = _describe(expected_orders, style, skus_without_id)
@@ -132,6 +132,10 @@ def _describe(orders, style, skus_without_id):
     text = []
     for order in sorted(orders, key=lambda order: order.id):
         text.append(f"order {order.id}: priority {order.priority}, {json.dumps(order.details)}")
+        holds = {key: sorted(bids) for key, bids in sorted(order.holds.items())}
+        text.append(f"  bids {order.bids}, holds {holds}")
+        if order.shipment is not None:
+            text.append(f"  shipment {fields(order.shipment)}")
         for line in in_order(order.lines):
             text.append(f"  line {fields(line)}, notes {json.dumps(line.notes)}")
             text.extend(f"    option {fields(option)}" for option in in_order(line.options))

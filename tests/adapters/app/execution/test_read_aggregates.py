@@ -1,0 +1,67 @@
+"""Which aggregates stay readable after a unit of work that does not commit."""
+
+import asyncio
+import contextlib
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd.errors import AggregateNotFoundError
+from tests.adapters.app.execution.bank import Account, Entry, async_only, sync_only
+
+
+@pytest.fixture(autouse=True)
+def entries(bank):
+    with bank.observer.begin() as connection:
+        connection.execute(sa.insert(Entry), [{"id": key, "account_id": key} for key in (1, 2)])
+
+
+def content(account):
+    return account.id, account.balance, [entry.id for entry in account.entries]
+
+
+@sync_only
+@pytest.mark.parametrize("key", [2, 404])
+def test_an_aggregate_that_was_only_read_stays_readable(bank, key):
+    with contextlib.suppress(AggregateNotFoundError), bank.app.unit_of_work() as work:
+        account = work.get(Account, 1)
+        loaded = content(account)
+        work.get(Account, key)
+
+    assert content(account) == loaded == (1, 0, [1])
+
+
+@async_only
+def test_it_stays_readable_on_an_async_engine(bank):
+    async def read():
+        async with bank.app.unit_of_work() as work:
+            return await work.get(Account, 1)
+
+    assert content(asyncio.run(read())) == (1, 0, [1])
+
+
+@sync_only
+@pytest.mark.parametrize("flushes", [False, True])
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda account: account.deposit(),
+        lambda account: setattr(account, "balance", 5),
+        lambda account: account.entries.clear(),
+        lambda account: setattr(account.entries[0], "id", 9),
+    ],
+)
+def test_a_changed_aggregate_does_not_show_what_was_rolled_back(bank, change, flushes):
+    with bank.app.unit_of_work() as work:
+        read = work.get(Account, 1)
+        changed = work.get(Account, 2)
+        loaded = [content(read), content(changed)]
+        change(changed)
+        if flushes:
+            work.session.flush()
+
+    assert content(read) == loaded[0]
+    with pytest.raises(orm.exc.DetachedInstanceError):
+        content(changed)
+    assert bank.stored() == ([0, 0], 0)

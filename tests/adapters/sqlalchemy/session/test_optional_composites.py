@@ -1,0 +1,64 @@
+"""The warning about an optional composite must agree with what SQLAlchemy loads."""
+
+import dataclasses
+import typing
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd_app import AggregateRoot, Application, Versioned
+from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+
+
+@dataclasses.dataclass(frozen=True)
+class Address:
+    street: str
+    city: str
+
+    def __composite_values__(self):
+        return self.street, self.city
+
+
+def address_or_none(street, city):
+    return None if street is None else Address(street, city)
+
+
+_FORMS = [
+    (orm.Mapped[Address | None], [Address], {}),
+    (orm.Mapped[typing.Optional[Address]], [Address], {}),  # noqa: UP045
+    ("orm.Mapped[Address | None]", [Address], {}),
+    (orm.Mapped[Address | None], [], {}),
+    (orm.Mapped[Address | None], [address_or_none], {}),
+    (orm.Mapped[Address], [Address], {}),
+]
+if hasattr(orm.composite(), "return_none_on"):
+    _FORMS.append((orm.Mapped[Address | None], [Address], {"return_none_on": lambda *_: True}))
+
+
+@pytest.mark.parametrize(("annotation", "factory", "options"), _FORMS)
+def test_it_is_reported_if_it_is_never_none(annotation, factory, options, caplog):
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Order(Base, Versioned, AggregateRoot, name="composites.order"):
+        __tablename__ = "orders"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        street: orm.Mapped[str | None] = orm.mapped_column()
+        city: orm.Mapped[str | None] = orm.mapped_column()
+        address: annotation = orm.composite(*factory, "street", "city", **options)
+
+    warn_once.cache_clear()
+    engine = sa.create_engine("sqlite://")
+    app = Application.service("shop", engine, metadata=Base.metadata, roles=[])
+    Order.__table__.create(engine)
+    with app.session() as session:
+        session.execute(sa.insert(Order).values(id=1, version=1))
+        is_wrong = (
+            session.get_one(Order, 1).address is not None and annotation != orm.Mapped[Address]
+        )
+    engine.dispose()
+
+    assert ["Order.address is optional" in message for message in caplog.messages] == [
+        True
+    ] * is_wrong
