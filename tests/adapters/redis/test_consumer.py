@@ -1,6 +1,5 @@
 """A consumer group of several processes: killed, stopped, and added while events come in."""
 
-import itertools
 import signal
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -18,6 +17,7 @@ pytestmark = pytest.mark.service("redis")
 
 _PARTITIONS = 4
 _AGGREGATES = [f"order-{number}" for number in range(12)]
+_MAX_BACKLOG = 120
 
 
 @pytest.fixture
@@ -40,17 +40,26 @@ def _publish(publisher: RedisStreamsEventManager, totals: Iterable[int]) -> None
 
 
 def _publish_until(
-    publisher: RedisStreamsEventManager, total: int, is_so: Callable[[], bool]
+    publisher: RedisStreamsEventManager,
+    total: int,
+    is_so: Callable[[], bool],
+    *,
+    client: "redis.Redis",
+    record: str,
 ) -> int:
     """Publish one event of each aggregate after the other; return the first total not used."""
-    used = itertools.count(total)
 
     def publish_and_look() -> bool:
-        _publish(publisher, [next(used)])
+        nonlocal total
+        # Publishing is faster than consuming, and the test must wait for the whole backlog.
+        handled = client.llen(record) // 2  # each has a "begin" and an "end"
+        if total * len(_AGGREGATES) - handled < _MAX_BACKLOG:
+            _publish(publisher, [total])
+            total += 1
         return is_so()
 
     eventually(publish_and_look, lambda: "as before")
-    return next(used)
+    return total
 
 
 def _totals(client: "redis.Redis", record: str, what: str) -> dict[str, list[int]]:
@@ -104,7 +113,9 @@ def test_members_share_the_streams_without_duplicates(
     }
     with a_consumer(**settings) as first, a_consumer(**settings) as second:
         both = {first.pid, second.pid}
-        total = _publish_until(publisher, 0, lambda: _members(client, record) == both)
+        total = _publish_until(
+            publisher, 0, lambda: _members(client, record) == both, client=client, record=record
+        )
         _publish(publisher, range(total, total + 20))
         _wait_for_all(client, record, total + 20)
 
@@ -127,7 +138,9 @@ def test_a_killed_member_is_replaced_and_no_aggregate_is_out_of_order(
     }
     with a_consumer(**settings) as first, a_consumer(**settings) as second:
         both = {first.pid, second.pid}
-        total = _publish_until(publisher, 0, lambda: _members(client, record) == both)
+        total = _publish_until(
+            publisher, 0, lambda: _members(client, record) == both, client=client, record=record
+        )
         _publish(publisher, range(total, total + 10))
         first.kill()
         _publish(publisher, range(total + 10, total + 30))
@@ -155,12 +168,24 @@ def test_a_member_that_resumes_after_a_suspension_stops_reading(
         "work_seconds": 0.005,
     }
     with a_consumer(**settings) as first:
-        total = _publish_until(publisher, 0, lambda: first.pid in _members(client, record))
+        total = _publish_until(
+            publisher,
+            0,
+            lambda: first.pid in _members(client, record),
+            client=client,
+            record=record,
+        )
         _publish(publisher, range(total, total + 20))
         freeze(first.pid)
         with a_consumer(**settings) as second:
             both = {first.pid, second.pid}
-            total = _publish_until(publisher, total + 20, lambda: _members(client, record) == both)
+            total = _publish_until(
+                publisher,
+                total + 20,
+                lambda: _members(client, record) == both,
+                client=client,
+                record=record,
+            )
             first.send_signal(signal.SIGCONT)
             _publish(publisher, range(total, total + 20))
             _wait_for_all(client, record, total + 20)
@@ -220,7 +245,13 @@ def test_a_graceful_shutdown_hands_over_without_duplicates(
         "work_seconds": 0.005,
     }
     with a_consumer(**settings) as first:
-        total = _publish_until(publisher, 0, lambda: first.pid in _members(client, record))
+        total = _publish_until(
+            publisher,
+            0,
+            lambda: first.pid in _members(client, record),
+            client=client,
+            record=record,
+        )
         _publish(publisher, range(total, total + 20))
         first.terminate()
         assert first.wait(30) == 0
