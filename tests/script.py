@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
+# On PYTHONPATH, this folder makes each interpreter spend less time in the garbage collector.
+STARTUP = ROOT / "tests" / "startup"
 
 needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system cannot fork")
 needs_proc = pytest.mark.skipif(not Path("/proc/self/task").is_dir(), reason="needs Linux's /proc")
@@ -22,7 +24,10 @@ needs_proc = pytest.mark.skipif(not Path("/proc/self/task").is_dir(), reason="ne
 
 def child_environment(**variables: str) -> dict[str, str]:
     """Return the current environment with this checkout on ``PYTHONPATH``."""
-    return {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'adapters'}", **variables}
+    folders = [str(ROOT), str(ROOT / "adapters")]
+    if str(STARTUP) in os.environ.get("PYTHONPATH", "").split(os.pathsep):
+        folders.append(str(STARTUP))
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(folders), **variables}
 
 
 def command_for(

@@ -29,7 +29,7 @@ import attrs
 import pytest
 
 from tests import extended, servers
-from tests.script import ROOT
+from tests.script import ROOT, STARTUP
 
 # The load of a suite, in cores. Tests with real timeouts can fail on an overloaded machine.
 _BUSY = 1.0
@@ -208,6 +208,9 @@ def _suite(
         markers.append(_GROUPS[group])
     options = ["-m", " and ".join(markers)] if markers else []
     variables = {} if includes_slow or "tests/wheel" in folders else WITHOUT_CA_BUNDLE
+    if not includes_slow:  # the full run keeps the garbage collector's defaults
+        folders_on_path = filter(None, [os.environ.get("PYTHONPATH"), str(STARTUP)])
+        variables = variables | {"PYTHONPATH": os.pathsep.join(folders_on_path)}
     python = str(servers.grpc_python()) if name == "rocketmq_grpc" else sys.executable
     logs = _log_folder(phase)
     command = [python, "-m", "pytest", "--durations=10", "-o", f"cache_dir={logs / name}"]

@@ -1,6 +1,5 @@
 """``python -m pragmatic_ddd_relay``, as a process."""
 
-import os
 import re
 import signal
 import subprocess
@@ -10,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.script import child_environment
 from tests.unit.application.outbox.builders import eventually
 
 pytestmark = pytest.mark.extended
@@ -29,8 +29,7 @@ class Process:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "pragmatic_ddd_relay", *arguments],
                 cwd=_ROOT,
-                env=os.environ
-                | {"PYTHONPATH": f"{_ROOT}:{_ROOT / 'adapters'}", "GATE": str(self.gate)},
+                env=child_environment(GATE=str(self.gate)),
                 stdout=out,
                 stderr=err,
             )
