@@ -29,7 +29,7 @@ def enqueue(
     after: dt.timedelta | None = None,
     at: dt.datetime | None = None,
     headers: Mapping[str, str] | None = None,
-) -> None:
+) -> str:
     """Add a job to the session's transaction. It runs if and only if the session commits.
 
     With ``after`` or ``at``, it replaces the scheduled job with the same name and key, if any.
@@ -43,6 +43,11 @@ def enqueue(
         at: The time to run it, with a time zone.
         headers: Headers for this job, such as the one that a subscriber names in ``fair_by``. They
             take precedence over inherited headers and ``Application(headers=...)``.
+
+    Returns:
+        The id under which the job is stored, for ``app.jobs.find`` and ``app.jobs.cancel``. The
+        handler receives it as ``event_id``. It differs from this object's ``event_id`` if the job
+        has a delay, or if a handler enqueues its own job again.
 
     Raises:
         EventSerializationError: A value cannot be serialized.
@@ -70,10 +75,9 @@ def enqueue(
     subscribers.check([job.event_type])
     recorder = outbox.recorder(sync_session)
     if after is not None or at is not None:
-        recorder.schedule_event(
+        return recorder.schedule_event(
             job.event_type, job.aggregate_id, job, name=JOB_TIMER, after=after, at=at
         )
-        return
     if _is_repetition(job):
         now = dt.datetime.now(dt.UTC)
         message = outbox.encoding.encode_occurrence(job, now, aggregate_type=job.event_type)
@@ -83,6 +87,7 @@ def enqueue(
     if subscribers.may_be_superseded(job.event_type):
         message = with_own_key(message)
     recorder.write(message)
+    return message.message_id
 
 
 @not_awaitable

@@ -1,4 +1,4 @@
-"""A clear error for ``await`` on a function that returns ``None``.
+"""A clear error for ``await`` on a function that is not a coroutine.
 
 Always returning an object whose ``__await__`` raises would break callers that pass the result on,
 such as a handler that is a lambda. So only a call that precedes an ``await`` instruction gets one.
@@ -14,7 +14,7 @@ from typing import NoReturn, TypeVar, cast
 
 import attrs
 
-FunctionT = TypeVar("FunctionT", bound=Callable[..., None])
+FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
 
 _ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _INSTRUCTION_BYTES = 2
@@ -25,10 +25,11 @@ def not_awaitable(function: FunctionT) -> FunctionT:
 
     @functools.wraps(function)
     def call(*args: object, **options: object) -> object:
-        function(*args, **options)
-        return _NotAwaitable(function.__name__) if _caller_awaits(inspect.currentframe()) else None
+        result = function(*args, **options)
+        is_awaited = _caller_awaits(inspect.currentframe())
+        return _NotAwaitable(function.__name__) if is_awaited else result
 
-    return cast("FunctionT", call)  # code that passes a type check gets None
+    return cast("FunctionT", call)  # code that passes a type check gets the result
 
 
 @attrs.frozen

@@ -11,7 +11,7 @@ import logging
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Protocol
+from typing import Protocol, cast
 
 import attrs
 from attrs.validators import optional
@@ -179,14 +179,18 @@ class OutboxRecorder:
         name: str,
         after: dt.timedelta | None = None,
         at: dt.datetime | None = None,
-    ) -> None:
-        """Set a timer in the caller's transaction; see ``AggregateRoot.schedule_event``."""
+    ) -> str:
+        """Set a timer in the caller's transaction; see ``AggregateRoot.schedule_event``.
+
+        Returns:
+            The new id under which the event is stored, and later published.
+        """
         check_type("event", event, DomainEvent)
         _check_subject(aggregate_type, aggregate_id, event)
         scheduled = ScheduledEvent(event=event, name=name, after=after, at=at)
-        self._change_timer(
-            self.encoding.encode_scheduled(scheduled, (aggregate_type, aggregate_id))
-        )
+        change = self.encoding.encode_scheduled(scheduled, (aggregate_type, aggregate_id))
+        self._change_timer(change)
+        return cast("OutboxMessage", change.message).message_id  # only a cancellation has none
 
     def cancel_scheduled_event(self, aggregate_type: str, aggregate_id: str, name: str) -> None:
         """Cancel a timer in the caller's transaction. A missing timer is not an error."""

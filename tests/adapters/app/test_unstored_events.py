@@ -377,7 +377,8 @@ def test_awaiting_another_function_is_not_mistaken_for_awaiting_enqueue(app):
         pass
 
     async def main(session):
-        assert await asyncio.sleep(0, enqueue(session, Write(label=""))) is None
+        job = Write(label="")
+        assert await asyncio.sleep(0, enqueue(session, job)) == job.event_id
         # Native code has no frame, so this coroutine seems to call enqueue and await the result.
         await ignore(*map(functools.partial(enqueue, session), [Write(label="")]))
 

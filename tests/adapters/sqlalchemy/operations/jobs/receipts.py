@@ -40,9 +40,8 @@ class Receipts:
     def enqueue(self, *jobs, **options):
         """Commit jobs, and return the id of the first."""
         with self.app.session() as session, session.begin():
-            for job in jobs:
-                enqueue(session, job, **options)
-        return jobs[0].event_id
+            ids = [enqueue(session, job, **options) for job in jobs]
+        return ids[0]
 
     def work(self):
         with self.app:

@@ -9,12 +9,14 @@ import time
 import attrs
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.orm import Session
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry, OutboxMode
+from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app import Job, Retry, Router, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
@@ -27,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
 from pragmatic_ddd_sqlalchemy.operations.jobs import cancel as cancel_module
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import JobCancellation
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
+from pragmatic_ddd_sqlalchemy.timers.firing import TimerFiring
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -41,6 +44,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, finish
+from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
 from tests.databases import user_with
 from tests.waiting import eventually
 
@@ -89,12 +93,7 @@ class Service:
 
     def enqueue(self, *jobs, **schedule):
         with self.app.session() as session, session.begin():
-            for job in jobs:
-                enqueue(session, job, **schedule)
-        if schedule:  # a scheduled job gets a new id
-            query = "SELECT message_id FROM durable_timer ORDER BY created_at"
-            return [message_id for (message_id,) in rows(self.engine, query)][-len(jobs) :]
-        return [job.event_id for job in jobs]
+            return [enqueue(session, job, **schedule) for job in jobs]
 
     def claim(self):
         return self.app.store.claim_pending(batch_size=100, lease=HOUR)
@@ -158,6 +157,72 @@ def test_jobs_are_cancelled_at_every_stage_without_a_worker(service):
     mail = service.app.subscribers.named("mail")
     assert mail.find(ids[1]).last_error == "skipped by ops: mistake"
     assert service.run() == ["audit other", "bad", "other"]
+
+
+@slow_on_servers
+@pytest.mark.parametrize("key", [{}, {"aggregate_id": "key"}], ids=["no key", "key"])
+def test_the_id_of_a_delayed_job_finds_and_cancels_it_at_every_stage(service, key):
+    def fire(label):
+        [job_id] = service.enqueue(Newsletter(label=label, **key), after=HOUR)
+        assert service.app.jobs.find(job_id).outcome == "scheduled"
+        change(service.engine, TABLES.timers, due_at=PAST, fire_at=PAST)
+        firing = TimerFiring(
+            timers=service.app.outbox.timers,
+            decode=service.app.outbox.encoding.decode,
+            event_types=[Newsletter.event_type],
+        )
+        with service.app.session() as session, session.begin():
+            assert firing.fire(session.connection(), TimerKind.EVENT).fired
+        assert service.app.jobs.find(job_id).outcome == "waiting"
+        return job_id
+
+    done = fire("done")
+    service.run()
+    delivered = fire("delivered")
+    claimed = service.claim()
+    service.send_to_broker(claimed)
+    assert service.app.jobs.find(delivered).outcome == "published"
+    service.consume(claimed)
+    unsent = fire("unsent")
+    [scheduled] = service.enqueue(Newsletter(label="scheduled", **key), after=HOUR)
+
+    report = service.app.jobs.cancel([done, delivered, unsent, scheduled], **WHY)
+
+    assert set(report.cancelled) == {delivered, unsent, scheduled}
+    assert service.app.jobs.find(done).outcome == "done"
+    assert service.run() == ["done"]
+
+
+def test_each_scheduling_of_one_object_has_its_own_id(service):
+    without_key = Newsletter()
+    with_key = Newsletter(aggregate_id="key")
+    event_ids = [without_key.event_id, with_key.event_id]
+
+    ids = service.enqueue(without_key, without_key, with_key, after=HOUR)
+    ids += service.enqueue(without_key, with_key, at=PAST)
+
+    assert len({*ids, *event_ids}) == 7
+    assert [without_key.event_id, with_key.event_id] == event_ids
+    replaced = ids[2]
+    assert set(service.app.jobs.find_all(ids)) == set(ids) - {replaced}
+
+
+def test_a_handler_that_enqueues_its_job_again_gets_the_id_of_the_copy(new_engine):
+    app = an_app(new_engine(), events=[Newsletter])
+    handled = []
+    returned = []
+
+    @app.subscriber("mail")
+    def mail(job: Newsletter, session: Session) -> None:
+        handled.append(job.event_id)
+        if len(handled) == 1:
+            returned.append(enqueue(session, job))
+
+    with app:
+        with app.session() as session, session.begin():
+            returned.append(enqueue(session, Newsletter(), at=PAST))
+        eventually(lambda: len(handled) == 2)
+    assert handled == returned
 
 
 def test_jobs_that_are_enqueued_after_the_selection_are_kept(service):
