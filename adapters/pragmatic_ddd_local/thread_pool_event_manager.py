@@ -21,7 +21,7 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
-from pragmatic_ddd.application.message_context import current_delivery
+from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
@@ -157,7 +157,7 @@ class _PooledCalls:
     def _attempt(
         self, course: Course, subscriber: Subscriber, event: DomainEvent, repeats: int, outages: int
     ) -> None:
-        current_delivery.set(("", repeats + 1))
+        current_delivery.set(DeliveryState(attempt=repeats + 1))
         outcome = self.call(subscriber, event)
         if (error := outcome.error) is not None:
             # The shutdown skips every backoff, so it cannot wait for the end of an outage.

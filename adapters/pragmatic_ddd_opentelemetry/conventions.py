@@ -23,7 +23,7 @@ def process_span(manager: object, subscriber: str, event: DomainEvent) -> SpanDe
     if group := getattr(getattr(manager, "config", None), "consumer_group", None):
         attributes["messaging.consumer.group.name"] = group
     subject = origin_of(event) or event
-    topic, _ = current_delivery.get()
+    topic = current_delivery.get().topic
     # An in-process manager that a broker's subscriber calls inherits that subscriber's context.
     destination = topic if topic and hasattr(manager, "topics") else subject.event_type
     return _span("process", destination, manager, subject, attributes)

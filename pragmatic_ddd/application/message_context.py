@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import Self, TypeVar
+from typing import NamedTuple, Self, TypeVar
 
 import attrs
 
@@ -25,8 +25,19 @@ _logger = logging.getLogger(__name__)
 _INHERITED_KEY = "inherited headers"  # the space prevents a collision with a field name
 _GIVEN_KEY = "given headers"
 
-current_delivery: ContextVar[tuple[str, int]] = ContextVar("delivery", default=("", 1))
-"""The topic and the attempt number. Whoever delivers a message sets it."""
+
+class DeliveryState(NamedTuple):
+    """The values of a ``MessageContext`` that are not part of the message."""
+
+    topic: str = ""
+    attempt: int = 1
+    was_interrupted: bool = False
+
+
+_NO_DELIVERY = DeliveryState()
+
+current_delivery: ContextVar[DeliveryState] = ContextVar("delivery", default=_NO_DELIVERY)
+"""The state of the delivery. The code that delivers a message sets it."""
 
 current_cause: ContextVar[tuple[DomainEvent, Sequence[str]] | None] = ContextVar(
     "cause", default=None
@@ -47,6 +58,8 @@ class MessageContext:
         headers: All headers of the message. Another service may have set them to any text.
         topic: The topic that the message was read from, or ``None`` without a broker.
         attempt: The number of this attempt, from 1. On a broker, it restarts in a new process.
+        was_interrupted: Whether a shutdown, a crash or an outage may have cut off an earlier call
+            for this event. Such a call uses no attempt. Only durable subscribers record this.
     """
 
     event: DomainEvent
@@ -54,17 +67,19 @@ class MessageContext:
     headers: Mapping[str, str] = attrs.field(factory=dict, repr=False)
     topic: str | None = None
     attempt: int = 1
+    was_interrupted: bool = False
 
     @classmethod
     def of(cls, event: DomainEvent, subscriber: str) -> Self:
         """Return the context of an event that is being delivered."""
-        topic, attempt = current_delivery.get()
+        delivery = current_delivery.get()
         return cls(
             event=event,
             subscriber=subscriber,
             headers=MappingProxyType(_headers_of(event)),
-            topic=topic or None,
-            attempt=attempt,
+            topic=delivery.topic or None,
+            attempt=delivery.attempt,
+            was_interrupted=delivery.was_interrupted,
         )
 
     @property

@@ -73,7 +73,8 @@ class ClaimedDelivery:
         topic: The topic that it came from, or an empty string.
         attempts: The failures that count toward the limit.
         failures: All failures.
-        takeovers: How often a claim on it has expired. It also fences the previous owners.
+        takeovers: How often a claim on it has expired, or was released after an interrupted call.
+            It also fences the previous owners.
         crashes: How often a claim expired after ``mark_started``. A shutdown, an outage, a
             replay and a call that ends with a result reset it.
     """
@@ -164,6 +165,8 @@ class ClaimedQueue:
         finished: How many of them are recorded as DONE.
         unmarked: How many more were handled, but could not be recorded.
         result: The failure of the next one.
+        interrupted_end: The index after the last delivery whose call was interrupted. A call counts
+            as interrupted from its start, until it succeeds or fails by itself.
         is_drained: Whether its release has found no further delivery in the queue.
         is_revoked: Whether a renewal has found that an operator skips its running delivery.
         place: With ``fair_by``, the due time that keeps the queue's turn if no call is made.
@@ -178,6 +181,7 @@ class ClaimedQueue:
     finished: int = 0
     unmarked: int = 0
     result: DeliveryResult | None = None
+    interrupted_end: int = 0
     is_drained: bool = False
     is_revoked: bool = False
     place: dt.datetime | None = None
@@ -186,6 +190,11 @@ class ClaimedQueue:
     def keeps_place(self) -> bool:
         """Whether a release returns it to its ``place``, because its turn is unused."""
         return self.place is not None and not (self.finished or self.unmarked or self.result)
+
+    @property
+    def interrupted(self) -> Sequence[ClaimedDelivery]:
+        """The deliveries that were interrupted, and have not been handled since."""
+        return self.deliveries[self.finished + self.unmarked : self.interrupted_end]
 
     @property
     def may_continue(self) -> bool:
@@ -349,7 +358,10 @@ class IDeliveryStore(Protocol):
 
     @abstractmethod
     def release(self, queues: Sequence[ClaimedQueue]) -> Sequence[ClaimedQueue]:
-        """Record progress, end the claims and wake dependents. Return the queues to pass again."""
+        """Record progress, end the claims and wake dependents. Return the queues to pass again.
+
+        It counts a takeover for each delivery in ``interrupted``.
+        """
 
     def abandon(self, queues: Sequence[ClaimedQueue]) -> None:
         """Record that a shutdown is the cause, and not a crash, if these leases expire.

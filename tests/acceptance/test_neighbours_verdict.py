@@ -22,12 +22,21 @@ def notes(*points: tuple[str, Call, int]) -> list[Note]:
     return [Note(what, call, pid, at=0) for what, call, pid in points]
 
 
+def calls(*attempts: tuple[int, bool]) -> list[Note]:
+    """Return the calls of one job, from their attempt numbers and ``was_interrupted``."""
+    return [
+        Note("call_after_interruption" if was_interrupted else "call", BAD, 1, 0, attempt)
+        for attempt, was_interrupted in attempts
+    ]
+
+
 CORRECT = {
     "expected": {FIRST, SECOND, FIRST_PLAIN, SECOND_PLAIN},
     "journal": [FIRST, SECOND],
     "traced": [FIRST_PLAIN, FIRST_PLAIN, SECOND_PLAIN],
     "bad_notes": notes(("end", BAD, 1), ("start", SUCCESSOR, 1), ("start", OTHER_BAD, 1)),
     "dead_letters": [OTHER_BAD],
+    "calls": calls((1, False), (2, False), (2, True), (3, True)),
 }
 
 
@@ -46,6 +55,8 @@ def test_a_bad_dead_letter_and_a_repeated_call_without_a_session_break_no_rule()
         ({"bad_notes": notes(("start", SUCCESSOR, 1), ("end", BAD, 2))}, "overtaken"),
         ({"dead_letters": [BAD]}, "overtaken"),
         ({"dead_letters": [SECOND_PLAIN]}, "healthy_dead_letters"),
+        ({"calls": calls((1, False), (1, False))}, "unmarked_repeats"),
+        ({"calls": calls((1, False), (1, True), (2, False))}, "unmarked_repeats"),
     ],
 )
 def test_a_violation_breaks_its_rule(change, violation) -> None:

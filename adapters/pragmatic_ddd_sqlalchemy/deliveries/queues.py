@@ -136,6 +136,7 @@ class QueueRows:
         self._states = deliveries.select(_DeliveryState, by="id")
         self._lock_states = deliveries.select(_DeliveryState, by="id", skip_locked=True)
         self._set_starts = deliveries.update("is_started")
+        self._set_takeovers = deliveries.update("takeovers")
         self._fail = deliveries.update(
             "status status_at attempts failures is_started due_at last_error traceback saga_key"
         )
@@ -485,14 +486,19 @@ class QueueRows:
             for mark in claim.result.open_marks if claim.result else ():
                 marks[mark.delivery.id] = mark
                 owners[mark.delivery.id] = (claim, mark.delivery)
-        ids = [DeliveryId(id=row_id) for row_id in owners]
+        interrupted = {
+            delivery.id: (claim, delivery) for claim in claims for delivery in claim.interrupted
+        }
+        changed = owners | interrupted
+        ids = [DeliveryId(id=row_id) for row_id in changed]
         rows = {row["id"]: row for row in self._lock_deliveries.fetch(connection, ids)}
         not_locked = [key for key in ids if key["id"] not in rows]
-        busy = {owners[row["id"]][0] for row in self._find_deliveries.fetch(connection, not_locked)}
+        held_by_others = self._find_deliveries.fetch(connection, not_locked)
+        busy = {changed[row["id"]][0] for row in held_by_others}
         failures = []
         for row in rows.values():
-            claim, delivery = owners[row["id"]]
-            if claim in busy:
+            claim, delivery = changed[row["id"]]
+            if claim in busy or delivery.id not in owners:
                 continue
             if row["seq"] is None:
                 if delivery.id not in marks:  # a commit that raised may have succeeded
@@ -507,6 +513,13 @@ class QueueRows:
             elif delivery is claim.deliveries[claim.finished]:
                 failures.append(_failure(connection, now, row, row["traceback"], claim.result))
         self._fail.execute(connection, failures)
+        # Last, because an early commit is restored only while its takeovers are unchanged.
+        takeovers = [
+            {"id": delivery.id, "takeovers": delivery.takeovers + 1}
+            for claim, delivery in interrupted.values()
+            if claim not in busy
+        ]
+        self._set_takeovers.execute(connection, takeovers)
         return busy
 
     def _fill_gap(

@@ -443,6 +443,7 @@ class SqlAlchemyDeliveryStore:
                     counted=False,
                     retry_in=dt.timedelta(seconds=_BACKOFF_SECONDS / 2),
                 )
+                queue.interrupted_end = max(queue.interrupted_end, queue.finished + 1)
                 _logger.warning(
                     "event %s: subscriber %r failed during a database outage, so it is retried "
                     "without using that attempt",

@@ -15,6 +15,9 @@
 The first line and an early commit apply to a whole batch. After any other failure, a batch is split
 in halves until the failing event is alone. A timeout also makes later batches smaller.
 
+A call counts as interrupted from its start, until it succeeds or fails by itself. So the next call
+learns of every other end, even of one that leaves no result.
+
 For events that were running during a crash, see ``isolation``.
 """
 
@@ -28,6 +31,7 @@ import logging
 import threading
 import time
 import traceback
+from collections import Counter
 from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import NamedTuple
@@ -54,7 +58,7 @@ from pragmatic_ddd.application.events.handler_errors import (
 )
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.inbox.watermark import new_message_id
-from pragmatic_ddd.application.message_context import current_delivery
+from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
 from pragmatic_ddd.application.metrics import report_throttling, report_timeout
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
@@ -292,9 +296,14 @@ class _Attempt:
             subscriber=self.subscriber.name,
             uses_loop=self.handler.uses_loop,
         )
+        first = batch[0].delivery
+        was_interrupted = any(item.delivery.takeovers or item.queue.interrupted for item in batch)
+        state = DeliveryState(first.topic, first.attempts + 1, was_interrupted)
+        note_own_end = _begin_call(batch)
         try:
-            is_marked = self._supervise(call, events)
+            is_marked = self._supervise(call, events, state)
         except _NoTurnError:
+            note_own_end()
             self.is_throttled = True
             return
         except BaseException as raised:
@@ -311,10 +320,11 @@ class _Attempt:
             # A handler may have caught its cancellation, and returned with its work unfinished.
             if is_marked or call.interruption is None:
                 self._finish(batch, is_marked=is_marked)
+                note_own_end()
             return
         # Outside `except`, or later errors would chain to it.
         if not isinstance(call.interruption, ClaimLostError):
-            self._after_failed_call(call, events, error, started_at)
+            self._after_failed_call(call, events, error, started_at, note_own_end)
         self._release_frames(error)
 
     def _log_call(self, batch: Sequence[Item], outcome: str) -> None:
@@ -328,9 +338,11 @@ class _Attempt:
         if not self.processor.keeps_tracebacks:
             release_frames(error)
 
-    def _supervise(self, call: HandlerCall, events: dict[Item, DomainEvent]) -> bool:
+    def _supervise(
+        self, call: HandlerCall, events: dict[Item, DomainEvent], state: DeliveryState
+    ) -> bool:
         supervisor = self.processor.supervisor
-        function = functools.partial(self._call, call, events)
+        function = functools.partial(self._call, call, events, state)
         queues = {item.queue for item in events}
         # A suspect's worker holds a lock, so it must not be abandoned with its handler.
         if self.handler.timeout or next(iter(events)).delivery.is_suspect:
@@ -343,7 +355,10 @@ class _Attempt:
         events: dict[Item, DomainEvent],
         error: Exception,
         started_at: float,
+        note_own_end: Callback,
     ) -> None:
+        if not (_is_cancellation(error) or self._is_outage_or_shutdown(error)):
+            note_own_end()
         batch = list(events)
         if isinstance(error, HandlerTimeoutError):
             report_timeout(self.processor.metrics, self.subscriber.name)
@@ -479,12 +494,14 @@ class _Attempt:
         else:  # a custom serializer may need another service, as a handler does
             self._handle_failure([item], outage_behind(error) or error)
 
-    def _call(self, call: HandlerCall, events: dict[Item, DomainEvent]) -> bool:
+    def _call(
+        self, call: HandlerCall, events: dict[Item, DomainEvent], state: DeliveryState
+    ) -> bool:
         deliveries = [item.delivery for item in events]
         wanted = list(events.values())
         _running.set(self.processor)
+        current_delivery.set(state)
         first = deliveries[0]
-        current_delivery.set((first.topic, first.attempts + 1))
         # An earlier attempt may have moved a watermark without marking its delivery.
         new_message_id.set(None if first.failures or first.takeovers else first.message.message_id)
         if (condition := self.handler.condition) is not None:
@@ -625,10 +642,7 @@ class _Attempt:
         retry = self.handler.retry
         if isinstance(error, RetryLater):
             return None
-        cause = error.__cause__ if isinstance(error, BroadcastSendError) else error
-        if isinstance(cause, InboxUnavailableError | BrokerUnavailableError | ClaimLostError):
-            return self.waiting(delivery)
-        if self.processor.stopped.is_set():  # its loop or its clients may have been closed
+        if self._is_outage_or_shutdown(error):
             return self.waiting(delivery)
         if not retry.pauses(error):
             return None
@@ -637,6 +651,12 @@ class _Attempt:
         return _retrying(
             min(self.processor.delay(retry, delivery.failures + 1), _MAX_PROBE_INTERVAL)
         )
+
+    def _is_outage_or_shutdown(self, error: Exception) -> bool:
+        cause = error.__cause__ if isinstance(error, BroadcastSendError) else error
+        if isinstance(cause, InboxUnavailableError | BrokerUnavailableError | ClaimLostError):
+            return True
+        return self.processor.stopped.is_set()  # its loop or its clients may have been closed
 
     def _report(
         self,
@@ -698,6 +718,20 @@ _CRASHES = (
     f"event, {MAX_ISOLATED_CRASHES} of them in isolation: look for a native crash, a lack of "
     "memory, a blocked event loop, or code that holds the GIL for longer than durable.lease"
 )
+
+
+def _begin_call(batch: Sequence[Item]) -> Callback:
+    """Count a call as interrupted, and return a function that undoes this for that call only."""
+    counts = Counter(item.queue for item in batch)
+    earlier_ends = {queue: queue.interrupted_end for queue in counts}
+    for queue, count in counts.items():
+        queue.interrupted_end = max(queue.interrupted_end, queue.finished + count)
+
+    def note_own_end() -> None:
+        for queue, end in earlier_ends.items():
+            queue.interrupted_end = end
+
+    return note_own_end
 
 
 def _stored_error(error: Exception) -> str:

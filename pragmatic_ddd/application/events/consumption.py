@@ -26,7 +26,7 @@ from pragmatic_ddd.application.events.wire_format import (
     Addressee,
     ReceivedEvent,
 )
-from pragmatic_ddd.application.message_context import current_delivery
+from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
 from pragmatic_ddd.application.metrics import report_unrecognized
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
@@ -259,7 +259,7 @@ class EventConsumption:
         received = read()
         if not self._is_addressed(received, name):
             return
-        current_delivery.set((received.topic, attempt))
+        current_delivery.set(DeliveryState(received.topic, attempt))
         event, addressee = self._decode(received), received.addressee
         course = self.dispatcher.begin(
             event, subscriber=addressee.subscriber, only_this=addressee.only_this

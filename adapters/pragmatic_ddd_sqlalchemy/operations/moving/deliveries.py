@@ -88,12 +88,9 @@ class DeliveryMove:
     def run(self, on_progress: Progress, *, is_merge: bool) -> MergeReport:
         """Move the deliveries. Without ``is_merge``, the targets must have none."""
         table = self.tables.deliveries
-        queues = self.tables.queues
         report = MergeReport()
         requeued = [*self.targets.values(), *self.saga_readers]
-        self.connection.execute(
-            sa.delete(queues).where(belongs_to(queues, [*self.targets, *requeued]))
-        )
+        self._delete_queues([*self.targets, *requeued])
         self._lock_unfinished([*self.targets, *requeued])
         if is_merge:
             for page in self._pages(self._ids(self.targets, DeliveryStatus)):
@@ -117,6 +114,21 @@ class DeliveryMove:
         if is_merge:
             self._find_overtaken(requeued, report)
         return report
+
+    def _delete_queues(self, keys: Sequence[SubscriberKey]) -> None:
+        """Count a takeover for each claimed delivery, because its call may have been cut off."""
+        queues = self.tables.queues
+        table = self.tables.deliveries
+        is_moved = belongs_to(queues, keys)
+        claims = sa.select(*queues.c["queue_key", "head", "claimed"]).where(
+            is_moved, queues.c.claimed > 0
+        )
+        for queue_key, head, claimed in self.connection.execute(claims.with_for_update()).all():
+            in_claim = sa.update(table).where(
+                table.c.queue_key == queue_key, table.c.seq.between(head, head + claimed - 1)
+            )
+            self.connection.execute(in_claim.values(takeovers=table.c.takeovers + 1))
+        self.connection.execute(sa.delete(queues).where(is_moved))
 
     def _lock_unfinished(self, keys: Iterable[SubscriberKey]) -> None:
         """Wait for handlers that have outlived their lease, whose deliveries may still finish."""

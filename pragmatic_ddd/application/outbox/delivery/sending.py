@@ -21,7 +21,7 @@ from typing import TypeGuard, cast
 
 import attrs
 
-from pragmatic_ddd.application.message_context import current_delivery
+from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
 from pragmatic_ddd.application.outbox.delivery.failure_classification import (
     ResultClassifier,
     is_user_interrupt,
@@ -227,7 +227,8 @@ class LaneDelivery:
         if self.classifier.dead_letter_if_exhausted(claimed, outcome):
             return False
         response: object
-        token = current_delivery.set(("", claimed.attempts + 1))  # for subscribers in this process
+        # For subscribers in this process.
+        token = current_delivery.set(DeliveryState(attempt=claimed.attempts + 1))
         try:
             response = self.publisher.publish_stored(claimed.message)
         except BaseException as error:

@@ -36,8 +36,9 @@ def neighbour_cases(*, quick: bool) -> list[Case]:
 def run_neighbours(cases: Sequence[Case], folder: Path, *, concurrency: int = 4) -> dict[str, Any]:
     """Return the sums of the runs' figures, and under ``by_run`` those of each finished run."""
     importlib.import_module("pragmatic_ddd_cli.commands")  # once, instead of in every worker
+    counts = ["jobs", "repeats"]
     totals = run_in_processes(
-        _run, cases, folder, concurrency=concurrency, counts=["jobs"], violations=VIOLATIONS
+        _run, cases, folder, concurrency=concurrency, counts=counts, violations=VIOLATIONS
     )
     return {**totals, "by_run": figures_by_run(cases, folder)}
 

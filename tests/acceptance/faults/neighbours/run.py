@@ -152,6 +152,7 @@ class Run(Workers):
             traced=[note.call for note in Trace(self.folder / "healthy.jsonl").read("end")],
             bad_notes=self.trace.read("start", "end"),
             dead_letters=[_call_of(row) for row in failed],
+            calls=Trace(self.folder / "calls.jsonl").read("call", "call_after_interruption"),
         )
         return {
             "jobs": self._number * len(HEALTHY_JOBS),

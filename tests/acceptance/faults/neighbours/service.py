@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 
-from pragmatic_ddd_app import Application, Retry, Router
+from pragmatic_ddd_app import Application, MessageContext, Retry, Router
 from tests.acceptance.faults.durable import shop
 from tests.acceptance.faults.durable.verdict import Call
 from tests.acceptance.faults.durable.worker import async_url
@@ -57,7 +57,15 @@ def create_application(
     engine: sa.Engine | AsyncEngine, scenario: str, folder: Path
 ) -> Application[Any]:
     is_async = isinstance(engine, AsyncEngine)
-    router = Router()
+    calls = Trace(folder / "calls.jsonl")
+
+    @contextlib.contextmanager
+    def note_call(context: MessageContext) -> Iterator[None]:
+        what = "call_after_interruption" if context.was_interrupted else "call"
+        calls.write(what, call_of(context.subscriber, context.event), amount=context.attempt)
+        yield
+
+    router = Router(middleware=[note_call])
     healthy = _Healthy(router, Trace(folder / "healthy.jsonl"))
     healthy.with_session("session", HEALTHY_JOBS["session"], _JOB_SECONDS, is_async=is_async)
     healthy.without_session("sync", HEALTHY_JOBS["sync"], _JOB_SECONDS, is_async=False)

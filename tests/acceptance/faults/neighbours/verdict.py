@@ -1,12 +1,12 @@
 """Compares what the handlers have recorded with the committed jobs and events."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from tests.acceptance.faults.durable import verdict as durable
 from tests.acceptance.faults.durable.verdict import Call, Entry
 from tests.acceptance.faults.neighbours.trace import Note
 
-VIOLATIONS = ("lost", "applied_twice", "overtaken", "healthy_dead_letters")
+VIOLATIONS = ("lost", "applied_twice", "overtaken", "healthy_dead_letters", "unmarked_repeats")
 
 
 def judge(
@@ -16,8 +16,9 @@ def judge(
     traced: Sequence[Call],
     bad_notes: Sequence[Note],
     dead_letters: Sequence[Call],
+    calls: Sequence[Note],
 ) -> dict[str, int]:
-    """Count each kind of violation.
+    """Count each kind of violation, and the repeated calls.
 
     Args:
         expected: The healthy calls.
@@ -25,15 +26,35 @@ def judge(
         traced: The finished healthy calls without a session, in order. These may be repeated.
         bad_notes: The starts and ends of the bad jobs, in order.
         dead_letters: The calls that are dead letters at the end.
+        calls: The start of every call, in order, with its attempt number as the amount.
     """
     entries = [Entry(call, age=0) for call in (*journal, *dict.fromkeys(traced))]
     counts = durable.judge(entries, expected=expected, optional=set(), overdue=set())
+    repeats = list(_repeats(calls))
     return {
         "lost": counts["lost"],
         "applied_twice": counts["applied_twice"],
         "overtaken": counts["overtaken"] + _early_successors(bad_notes, dead_letters),
         "healthy_dead_letters": len(expected.intersection(dead_letters)),
+        "repeats": len(repeats),
+        "unmarked_repeats": sum(note.what == "call" for note in repeats),
     }
+
+
+def _repeats(calls: Sequence[Note]) -> Iterator[Note]:
+    """Yield the calls that must have ``was_interrupted``.
+
+    No handler here raises ``RetryLater``, pauses or takes batches, so only an interruption repeats
+    an attempt number. The mark must then stay for the later attempts.
+    """
+    attempts: set[tuple[Call, int]] = set()
+    interrupted: set[Call] = set()
+    for note in calls:
+        if (note.call, note.amount) in attempts:
+            interrupted.add(note.call)
+        attempts.add((note.call, note.amount))
+        if note.call in interrupted:
+            yield note
 
 
 def _early_successors(notes: Sequence[Note], dead_letters: Sequence[Call]) -> int:

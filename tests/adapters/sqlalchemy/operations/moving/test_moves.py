@@ -165,6 +165,19 @@ def test_a_rename_keeps_order_and_history_and_leaves_other_groups(store_of, rele
     assert "already been moved" in command(release("new"), RENAME).out
 
 
+@on_every_database
+def test_a_rename_takes_over_the_claims_of_a_stopped_worker(store_of, release, command, database):
+    old = store_of(GROUP, "old")
+    receive(old, "a1 a2 a3")
+    assert labels(take(old, "old", limit=2)) == "a1 a2"
+    change(database, TABLES.queues, due_at=now() - HOUR)
+
+    command(release("new"), RENAME)
+
+    (queue,) = take(store_of(GROUP), "new")
+    assert [delivery.takeovers for delivery in queue.deliveries] == [1, 1, 0]
+
+
 @slow_on_servers
 def test_a_move_takes_the_whole_group_and_can_be_undone(store_of, release, command):
     old = store_of(GROUP, "ship")
