@@ -215,6 +215,11 @@ class ForeignEventError(DomainError):
                 "the aggregate has no id yet; use collect_event_later(), which builds the event "
                 "after the database has assigned the id"
             )
+        if type(self.aggregate_id) is tuple:
+            return problem + (
+                "for a composite primary key, pass one column of the key as aggregate_id, such as "
+                f"{self.aggregate_id[0]!r}; the whole key still orders the events"
+            )
         return problem + "aggregate_id must be the id of the aggregate that raises the event"
 
 

@@ -23,6 +23,11 @@ SessionOrUnitOfWork: TypeAlias = AnySession | IUnitOfWork | AsyncUnitOfWork
 def sync_session_of(transaction: object) -> Session:
     """Return the ``Session`` behind any kind of session or unit of work, or raise ``TypeError``."""
     session = getattr(transaction, "session", transaction)
+    if type(session).__module__ == "unittest.mock":  # with spec=, it passes for a session
+        raise TypeError(
+            "a mock cannot store an event or a job: in this test, patch enqueue or record_event in "
+            "the module that calls it, or use a real session and the outbox_tester fixture"
+        )
     if isinstance(session, scoped_session | async_scoped_session):
         session = session()
     if isinstance(session, AsyncSession):

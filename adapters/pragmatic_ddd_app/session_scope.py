@@ -1,7 +1,9 @@
 """``SessionScope``: gives each attempt of a handler its own scoped session."""
 
 import contextlib
+import functools
 from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any, TypeAlias
 
 import attrs
@@ -11,15 +13,19 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import ThreadLocalRegistry
 
 from pragmatic_ddd.application.arguments import safe_repr
-from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
 from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.session.commit_checks import check_before_commit
+from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER
 
 ScopedSession: TypeAlias = scoped_session[Any] | async_scoped_session[Any]
 
 _IN_ATTEMPT = "pragmatic_ddd.in_attempt"  # a key in ``Session.info``
+
+_current: ContextVar["_Attempt | None"] = ContextVar("session_scope", default=None)
 
 
 @attrs.frozen
@@ -28,7 +34,8 @@ class SessionScope:
 
     Each attempt gets a new session, whose commits are real. The remaining changes are committed
     when the handler returns, and rolled back when it raises. If the handler takes a session, the
-    scoped session is that one instead, and the handler must not commit it.
+    scoped session is that one instead, and the handler must not commit it. After a timeout or a
+    skip, every commit raises.
 
     Attributes:
         scoped: A ``scoped_session`` or an ``async_scoped_session``.
@@ -44,9 +51,44 @@ class SessionScope:
                 f"db.session, got {safe_repr(type(scoped))}"
             )
 
+    def __attrs_post_init__(self) -> None:
+        _listen_to_sessions()
+
+
+@attrs.frozen(eq=False)
+class _Attempt:
+    """Watches the connections of the scoped sessions of one attempt."""
+
+    scoped: ScopedSession
+    call: HandlerCall | None = attrs.Factory(current_call.get)
+    connections: dict[sa.Engine, sa.Connection] = attrs.Factory(dict)
+
+    def watch(self, connection: sa.Connection) -> None:
+        self.connections[connection.engine] = connection
+        watch_errors(connection.dialect)
+        transaction = connection.get_transaction()
+        if self.call is not None and transaction is not None:
+            # Not before the flush, which may wait for a lock until the retry has committed.
+            check_before_commit(transaction, self.call.check)
+
+
+@functools.cache
+def _listen_to_sessions() -> None:
+    """Listen on the class, because ``remove()`` or a nested scope gives the task a new session."""
+    sa.event.listen(Session, "after_begin", _after_begin)
+
+
+def _after_begin(session: Session, begun: SessionTransaction, connection: sa.Connection) -> None:
+    attempt = session.info.get(_IN_ATTEMPT)
+    if attempt is None and (running := _current.get()) is not None:
+        attempt = running if session is current_session(running.scoped) else None
+    # The transaction of a handler's own session has its own checks.
+    if attempt is not None and begun.parent is None and OWNED_BY_HANDLER not in session.info:
+        attempt.watch(connection)
+
 
 @contextlib.contextmanager
-def installed(scoped: ScopedSession, session: Session | AsyncSession) -> Iterator[None]:
+def installed(scoped: ScopedSession, session: Session | AsyncSession) -> Iterator[_Attempt]:
     """Make a session the scoped one for a block."""
     registry = scoped.registry
     previous = registry() if registry.has() else None  # a test's, or an outer middleware's
@@ -55,11 +97,15 @@ def installed(scoped: ScopedSession, session: Session | AsyncSession) -> Iterato
             "two running handlers would share one scoped session: give it a scopefunc that "
             "distinguishes them, such as asyncio.current_task"
         )
-    session.info[_IN_ATTEMPT] = True
+    attempt = _Attempt(scoped)
+    session.info[_IN_ATTEMPT] = attempt
     registry.set(session)
+    outer_attempt = _current.get()
+    _current.set(attempt)
     try:
-        yield
+        yield attempt
     finally:
+        _current.set(outer_attempt)
         last = current_session(scoped)
         registry.clear()
         if previous is not None:
@@ -72,19 +118,12 @@ def installed(scoped: ScopedSession, session: Session | AsyncSession) -> Iterato
 def new_scoped_session(scoped: ScopedSession) -> Iterator[Session | AsyncSession]:
     """Install a new session, and commit it unless the block fails. If async, use a greenlet."""
     session = scoped.session_factory()
-    connections: dict[sa.Engine, sa.Connection] = {}
-
-    def watch(_session: Session, _transaction: object, connection: sa.Connection) -> None:
-        connections[connection.engine] = connection
-        watch_errors(connection.dialect)
-
-    with sync_session_of(session) as sync_session, installed(scoped, session):
-        sa.event.listen(sync_session, "after_begin", watch)
+    with sync_session_of(session), installed(scoped, session) as attempt:
         yield session
-        if (call := current_call.get()) is not None:
-            call.check()  # after a timeout, the next attempt may be running already
+        if attempt.call is not None:
+            attempt.call.check()  # a flush could wait for the locks of the next attempt
         # If the handler has caught a database error, COMMIT could succeed and store nothing.
-        for connection in connections.values():
+        for connection in attempt.connections.values():
             if connection.in_transaction():
                 with translated(connection):
                     check_committable(connection)
@@ -120,6 +159,12 @@ def current_session(scoped: ScopedSession | None) -> Session | None:
         if scoped is not None and scoped.registry.has():
             return sync_session_of(scoped)
     return None
+
+
+def is_managed(scoped: ScopedSession) -> bool:
+    """Return whether the caller is inside the ``SessionScope`` of a scoped session."""
+    attempt = _current.get()
+    return attempt is not None and attempt.scoped is scoped
 
 
 def is_thread_local(scoped: ScopedSession) -> bool:

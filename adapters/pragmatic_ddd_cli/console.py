@@ -43,7 +43,7 @@ def console(
     def announce(address: str) -> None:
         # After its shutdown, uvicorn raises the signal again.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
-        set_up_logging("info")
+        set_up_logging()
         print_line(f"Console: {address}")
         sys.stdout.flush()
 

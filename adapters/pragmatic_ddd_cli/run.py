@@ -66,8 +66,9 @@ def run(
     ] = None,
     health_host: Annotated[str, typer.Option(help="The address of that port.")] = "127.0.0.1",
     log_level: Annotated[
-        LogLevel, typer.Option(case_sensitive=False, help="The minimum level to log.")
-    ] = LogLevel.INFO,
+        LogLevel | None,
+        typer.Option(case_sensitive=False, help="The minimum level to log. Default: info."),
+    ] = None,
 ) -> int:
     """Run the relay, the consumers or both."""
     name = app or os.environ.get(APP_VARIABLE)

@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 
 from rich.console import Console
 from rich.progress import MofNCompleteColumn, Progress
@@ -116,10 +117,18 @@ class _PrintableFormatter(OneLineFormatter):
         return "\n".join(map(printable, super().format(record).split("\n")))
 
 
-def set_up_logging(level: str) -> None:
-    """Log to standard error, unless the application has configured logging."""
+def set_up_logging(level: str | None = None) -> None:
+    """Log to standard error, unless the application has configured logging.
+
+    A given level applies to the library's loggers in either case.
+    """
     formatter = _PrintableFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     formatter.converter = time.gmtime
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(formatter)
-    logging.basicConfig(level=level.upper(), handlers=[handler])
+    logging.basicConfig(level=(level or "info").upper(), handlers=[handler])
+    if level is not None:
+        # Each package is the root of its own loggers, and some are imported only at the start.
+        adapters = Path(__file__).parents[1].glob("pragmatic_ddd_*")
+        for package in ("pragmatic_ddd", *(adapter.name for adapter in adapters)):
+            logging.getLogger(package).setLevel(level.upper())

@@ -18,7 +18,7 @@ from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_pytest.joining import listening_to_sessions, sessions_redirected
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite, root_engine
-from pragmatic_ddd_sqlalchemy.session.attachment import _ATTACHMENT
+from pragmatic_ddd_sqlalchemy.session.attachment import _ATTACHMENT, outbox_holder
 from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
@@ -51,7 +51,8 @@ def using_engine(
         if (timers := wiring.outbox.timers) is not None:
             location = TableLocation(sync_engine, timers.tables.timers)
             stack.enter_context(_assigned(timers, _location=location))
-        stack.callback(setattr, sync_engine, _ATTACHMENT, getattr(sync_engine, _ATTACHMENT, None))
+        holder = outbox_holder(sync_engine)
+        stack.callback(setattr, holder, _ATTACHMENT, getattr(holder, _ATTACHMENT, None))
         wiring.outbox.attach(engine)
         stack.enter_context(sessions_redirected(own_engine, sync_engine))
         yield

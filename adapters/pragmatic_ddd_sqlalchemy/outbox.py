@@ -112,7 +112,8 @@ class SqlAlchemyOutbox:
         """Attach the outbox to the sessions that are created from now on.
 
         Attaching again replaces the earlier outbox, so an application factory may run twice. A
-        factory's or a class's outbox takes precedence over that of an engine.
+        factory's or a class's outbox takes precedence over that of an engine. The exception is a
+        factory without a bind, such as Flask-SQLAlchemy's, which many applications can share.
 
         A session that is bound to a connection, as in a test that rolls everything back, stores
         events but leaves them to the relay. It cannot know whether or when the connection commits.
@@ -125,6 +126,11 @@ class SqlAlchemyOutbox:
         Raises:
             TypeError: ``sessions`` is none of these.
         """
+        engine = attach_to(sessions, self._new_attachment())
+        if engine is not None:  # its URL may differ from the store's, as behind a pooler
+            register_outbox(engine, strict=self.strict)
+
+    def _new_attachment(self) -> Attachment:
         writer = OutboxWriter(
             store=self.store,
             encoding=self.encoding,
@@ -133,9 +139,7 @@ class SqlAlchemyOutbox:
             timers=self.timers,
             jobs=lambda: self._jobs,
         )
-        engine = attach_to(sessions, Attachment(self, self.store.table, writer))
-        if engine is not None:  # its URL may differ from the store's, as behind a pooler
-            register_outbox(engine, strict=self.strict)
+        return Attachment(self, self.store.table, writer)
 
     def recorder(self, target: Session | IAsyncSession | sa.Connection) -> OutboxRecorder:
         """Return a recorder that writes events in the transaction of a session or connection.

@@ -21,7 +21,8 @@ _LOCK_AT_IMPORT = threading.Lock
 _PATCHED_LATE = (
     "gevent monkey-patched threading after pragmatic_ddd was imported, so its locks and queues can "
     "block every greenlet. Call gevent.monkey.patch_all() before any other import (with gunicorn "
-    "--preload: at the top of gunicorn.conf.py)"
+    "--preload: at the top of gunicorn.conf.py). The pragmatic-ddd command imports the library "
+    "before your module, so start it as `python -m gevent.monkey $(which pragmatic-ddd) run ...`"
 )
 
 

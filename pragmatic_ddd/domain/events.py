@@ -78,6 +78,8 @@ def _is_aggregate_id(event: object, attribute: "attrs.Attribute[str]", value: ob
             if value is None
             else "a value object needs one such field, or __str__; pass str(id) for any other type"
         )
+        if type(value) is tuple:
+            advice = "for a composite primary key, pass one column of the key"
         raise TypeError(
             f"{name}.aggregate_id must be a string, an integer or a UUID, got {value!r}: {advice}"
         )

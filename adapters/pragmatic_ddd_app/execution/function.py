@@ -17,7 +17,7 @@ from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, synchronous_result
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd_app.handlers.context import HandlerContext
-from pragmatic_ddd_app.handlers.leftovers import Leftovers, noting_leftovers
+from pragmatic_ddd_app.handlers.leftovers import noting_leftovers
 from pragmatic_ddd_app.handlers.side_effects import running_handler
 from pragmatic_ddd_app.handlers.stages import values_of
 from pragmatic_ddd_app.host_container import GetService
@@ -55,7 +55,12 @@ class CommandFunction:
                 self.session_class = parameter.annotation
         has_services = any(parameter.is_users_service for parameter in parameters)
         self._host_container = context.host_container if has_services else None
-        self._loop = context.loop
+        self._leftovers = context.leftovers(
+            self.name,
+            kind="command",
+            is_async=self._is_async,
+            has_container=self._host_container is not None,
+        )
         self._injector = CommandInjector(
             subscriber=self.name,
             handler=function,
@@ -85,14 +90,13 @@ class CommandFunction:
         return synchronous_result(f"command {self.name!r}", result)
 
     def _open_scope(self, stack: contextlib.ExitStack, session: object) -> GetService | None:
-        """Enter the user's container, and report what its own sessions leave uncommitted."""
-        if self._host_container is None:
+        """Enter the user's container, and report what other sessions leave uncommitted."""
+        if self._leftovers is None:
             return None
-        leftovers = Leftovers(
-            subscriber=self.name, kind="command", scoped=None, has_container=True, loop=self._loop
-        )
-        stack.enter_context(leftovers.around_middleware())  # the scope may commit as it closes
-        get_service = self._host_container.enter(stack, _handled(), session, self._run)
+        stack.enter_context(self._leftovers.around_middleware())  # a scope may commit as it closes
+        get_service = None
+        if self._host_container is not None:
+            get_service = self._host_container.enter(stack, _handled(), session, self._run)
         stack.enter_context(noting_leftovers())
         return get_service
 

@@ -17,19 +17,25 @@ from sqlalchemy.ext.asyncio import async_scoped_session
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd_app.flask_host import flask_session
 from pragmatic_ddd_app.running_call import current_caller
-from pragmatic_ddd_app.session_scope import ScopedSession, current_session
+from pragmatic_ddd_app.session_scope import ScopedSession, current_session, is_managed
 from pragmatic_ddd_sqlalchemy.connections.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import WRITES
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER
+from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
 _logger = logging.getLogger(__name__)
 
 _IN_SCOPED_SESSION = (
     "%s %r left uncommitted writes in the scoped session, which are not stored: add "
     "SessionScope(db.session) to its middleware, or call commit() or rollback()"
+)
+_FIX_FOR_COMMAND = (
+    "take a Session or an IUnitOfWork as a parameter, and use it in place of db.session and "
+    "Model.query"
 )
 _IN_OTHER_SESSION = (
     "%s %r left uncommitted writes in a session that the library does not commit: "
@@ -47,7 +53,7 @@ class Leftovers:
     Attributes:
         subscriber: The name of the subscriber or the command.
         kind: Which of the two it is.
-        scoped: The application's scoped session, unless a ``SessionScope`` manages it.
+        scoped: The application's scoped session. Without one, it watches Flask-SQLAlchemy's.
         has_container: Whether the handler's services may have sessions of their own.
         loop: Returns the event loop of async sessions.
     """
@@ -58,29 +64,45 @@ class Leftovers:
     has_container: bool
     loop: Callable[[], asyncio.AbstractEventLoop]
 
-    def __attrs_post_init__(self) -> None:
-        _listen_to_sessions()
+    def scoped_session(self) -> Session | None:
+        """Return the current scoped session, unless the library commits it."""
+        scoped = self.scoped or flask_session()
+        return None if scoped is None or is_managed(scoped) else current_session(scoped)
 
     @contextlib.contextmanager
     def around_middleware(self) -> Iterator[None]:
         """Report and roll back the leftovers after the middleware, which may commit them."""
-        before = current_session(self.scoped)
-        # A test that delivers in its own thread keeps its transaction.
+        before = self.scoped_session()
+        # A request that executes a command, or a test that delivers, keeps its transaction.
         callers = before if before is not None and before.in_transaction() else None
         has_callers_changes = callers is not None and _has_changes(callers)
         attempt = _Attempt(self)
+        if callers is not None:
+            attempt.join(callers)
         token = _current.set(attempt)
         try:
             yield
             for session, problem in attempt.unsaved.items():
                 if not (session is callers and has_callers_changes):
-                    _logger.error(problem, self.kind, self.subscriber)
+                    self._report(problem)
         finally:
             _current.reset(token)
             attempt.close()
-            for used in (attempt.scoped_session, current_session(self.scoped)):
-                if used is not None and used is not callers and used.in_transaction():
-                    self._roll_back(used)
+            # A command's caller may commit it, and Flask closes the one that it has given.
+            if self.scoped is not None and self.kind == "subscriber":
+                for used in (attempt.scoped_session, self.scoped_session()):
+                    if used is not None and used is not callers and used.in_transaction():
+                        self._roll_back(used)
+
+    def _report(self, problem: str) -> None:
+        if self.kind == "command" and problem == _IN_SCOPED_SESSION:
+            warn_once(
+                f"command {self.subscriber!r} left uncommitted writes in the scoped session, which "
+                "app.execute does not commit",
+                _FIX_FOR_COMMAND,
+            )
+        else:
+            _logger.error(problem, self.kind, self.subscriber)
 
     def _roll_back(self, session: Session) -> None:
         """Do not close it: a released handler may keep its objects for the next call."""
@@ -103,7 +125,7 @@ def noting_leftovers() -> Iterator[None]:
     try:
         yield
     finally:
-        attempt.scoped_session = current_session(attempt.leftovers.scoped) or attempt.scoped_session
+        attempt.scoped_session = attempt.leftovers.scoped_session() or attempt.scoped_session
     attempt.note_unsaved()
 
 
@@ -134,7 +156,15 @@ class _Attempt:
     def watches(self, session: Session) -> bool:
         if self.is_closed or OWNED_BY_HANDLER in session.info:
             return False
-        return self.leftovers.has_container or session is current_session(self.leftovers.scoped)
+        return self.leftovers.has_container or session is self.leftovers.scoped_session()
+
+    def join(self, session: Session) -> None:
+        """Watch a transaction that has begun before the attempt."""
+        transaction = _Transaction()
+        self.transactions[session] = transaction
+        stack = session.outbox_work.stack if isinstance(session, OutboxSession) else None
+        for root in () if stack is None else stack.shares:
+            transaction.watch(root.connection)
 
     def note_unsaved(self) -> None:
         for session, transaction in list(self.transactions.items()):
@@ -163,7 +193,7 @@ def _has_changes(session: Session) -> bool:
 
 
 @functools.cache
-def _listen_to_sessions() -> None:
+def listen_for_leftovers() -> None:
     """Listen on the class, because the user's code creates these sessions."""
     sa.event.listen(Session, "after_transaction_create", _after_create)
     sa.event.listen(Session, "after_begin", _after_begin)

@@ -37,7 +37,6 @@ from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import (
     SelectedSchemas,
     accepting_schema_map,
-    listen_for_schemas,
 )
 
 
@@ -72,8 +71,6 @@ class Scopes:
                 f"{len(managed)}: manage the other sessions with middleware of your own"
             )
         layers = cast("list[Callable[..., Manager]]", list(filter(takes_session, middleware)))
-        if layers:
-            listen_for_schemas()
         if not any(parameter.is_users_service for parameter in subscription.parameters):
             container = None
         return cls(next(iter(managed), None), layers, container)

@@ -49,6 +49,12 @@ def _can_have_rows(mapper: orm.Mapper[object]) -> bool:
     return mapper.polymorphic_on is None or mapper.polymorphic_identity is not None
 
 
+def listen_for_statements(engine: sa.Engine) -> None:
+    """Listen on the engine, because a handler may also open a session of its own. Idempotent."""
+    sa.event.listen(engine, "before_execute", _check_statement)
+    sa.event.listen(engine, "before_cursor_execute", _check_sql)
+
+
 class TableOwnership:
     """Watches the statements of handlers on the application's engine. Thread-safe."""
 
@@ -59,9 +65,6 @@ class TableOwnership:
         }
         self._checked: set[tuple[str, TableName]] = set()
         self._reported: dict[tuple[str, str], object] = {}
-        # On the engine, because a handler may also open a session of its own. Both are idempotent.
-        sa.event.listen(wiring.engine, "before_execute", _check_statement)
-        sa.event.listen(wiring.engine, "before_cursor_execute", _check_sql)
 
     def watch(
         self,

@@ -24,9 +24,13 @@ from pragmatic_ddd_app.declarations.dependency_warnings import dependency_warnin
 from pragmatic_ddd_app.declarations.sagas import SagaDeclaration
 from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
 from pragmatic_ddd_app.handlers.context import HandlerContext, name_in
-from pragmatic_ddd_app.handlers.table_ownership import SHARED_TABLE_FIX, shared_tables
+from pragmatic_ddd_app.handlers.table_ownership import (
+    SHARED_TABLE_FIX,
+    listen_for_statements,
+    shared_tables,
+)
 from pragmatic_ddd_app.host_container import HostContainer, OpenScope
-from pragmatic_ddd_app.middleware import Middleware, checked_middleware
+from pragmatic_ddd_app.middleware import Middleware, checked_middleware, takes_session
 from pragmatic_ddd_app.registry.durable import DurableSetup, local_group
 from pragmatic_ddd_app.registry.format_checks import (
     java_warnings,
@@ -48,6 +52,7 @@ from pragmatic_ddd_app.wiring.retention import InboxConfig
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table, watermark_table
 from pragmatic_ddd_sqlalchemy.event_loops import LoopThread
+from pragmatic_ddd_sqlalchemy.inbox.schema_maps import listen_for_schemas
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.sagas.fields import rounded_fields, unmapped_fields
 
@@ -170,11 +175,15 @@ class Subscriptions:
             self.durable.timers.subscribed |= dict.fromkeys(subscribed_names([new]), new.name)
 
     def define_tables(self, declared: Subscription | SagaDeclaration | CronDeclaration) -> None:
-        """Add the tables that a subscriber's options need to the metadata."""
+        """Add the tables that a subscriber's options need to the metadata, and its listeners."""
+        middleware = (*self.context.middleware, *getattr(declared, "middleware", ()))
+        if any(map(takes_session, middleware)):
+            listen_for_schemas()
         if self.durable is not None and not isinstance(declared, CronDeclaration):
             self.durable.define_limit_tables(declared.options.rate_limit)
         if isinstance(declared, Subscription) and declared.tables:
             define_read_model_table(self._wiring)
+            listen_for_statements(self._wiring.engine)
 
     def read_models(self) -> dict[str, ReadModel]:
         """Return the read models by name, or raise ``SubscriptionError``."""

@@ -97,7 +97,7 @@ class Runtime:
         """Start everything, or nothing if a part fails."""
         wiring, subscriptions, roles = self._wiring, self._subscriptions, self._roles
         log_start(wiring, subscriptions, roles, self._excluded, is_worker=self._is_worker)
-        for target in (wiring.engine, wiring.sessions):
+        for target in (wiring.engine, wiring.session_factories.default):
             wiring.outbox.attach(target)  # another application may have been created since
         with contextlib.ExitStack() as stack:
             stack.callback(wiring.store.close)

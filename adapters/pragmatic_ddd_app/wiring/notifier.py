@@ -8,6 +8,7 @@ import attrs
 
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay
 from pragmatic_ddd.ports import Reservation, StoredMessage
+from pragmatic_ddd_app.flask_host import is_flask_test_or_command
 from pragmatic_ddd_app.wiring.request_blocks import RequestBlockCheck
 
 _logger = logging.getLogger(__name__)
@@ -58,7 +59,8 @@ class CommitNotifier:
         return senders.eager if senders.process_id == os.getpid() else None
 
     def _warn_once(self) -> None:
-        if self.expects_start and self._warned_in != os.getpid():
+        # Flask's tests and commands must not start it.
+        if self.expects_start and self._warned_in != os.getpid() and not is_flask_test_or_command():
             self._warned_in = os.getpid()
             _logger.warning(
                 "events were stored, but the application is not running in this process, so they "

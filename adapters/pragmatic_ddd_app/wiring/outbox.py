@@ -24,6 +24,7 @@ from pragmatic_ddd.ports import (
     OutboxMode,
     PublishPath,
 )
+from pragmatic_ddd_app.flask_host import let_flask_app_own_outbox
 from pragmatic_ddd_app.wiring import cdc
 from pragmatic_ddd_app.wiring.arguments import (
     check_metadata,
@@ -111,7 +112,8 @@ class Wiring:
         )
         self.sync_sessions = sessionmaker(self.engine, expire_on_commit=False)
         self.session_factories = Sessions(engine, sessions, self.outbox)
-        self.sessions: Callable[[], Session | AsyncSession] = self.session_factories.default
+        self.sessions: Callable[[], Session | AsyncSession] = self.session_factories.new
+        self._outbox_holder = let_flask_app_own_outbox(self.engine)
         for target in (self.sync_sessions, engine):
             self.outbox.attach(target)
 

@@ -13,14 +13,16 @@ the first has succeeded. Reading from another engine is allowed. ``commit_savepo
 handler call code that commits.
 
 A lazy mark may follow the handler's side effects. If it finds that the server has closed the pooled
-connection, it is repeated on a new one, because a new attempt would repeat those effects.
+connection, or has none to spare, it is repeated on a new one, because a new attempt would repeat
+those effects.
 """
 
 import contextlib
 import functools
 import logging
 import re
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from typing import Generic, Self, TypeVar
 
 import attrs
@@ -38,19 +40,23 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import IRunningSt
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
 from pragmatic_ddd_sqlalchemy.connections.listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.connections.pools import replace_connections
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     check_not_aborted,
     check_not_rolled_back,
     is_abort_check_speculative,
     watch_errors,
 )
+from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
 from pragmatic_ddd_sqlalchemy.errors import (
+    commit_translated,
     conflicts_translated,
     is_conflict,
-    translate_error,
+    is_too_many_connections,
     translated,
 )
+from pragmatic_ddd_sqlalchemy.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection
 from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import (
     ALLOW_COMMIT,
@@ -88,6 +94,8 @@ _GUARD = "pragmatic_ddd.inbox_guard"
 
 _MAX_ATTEMPTS = 8
 _MAX_LOST_SAVEPOINTS = 100
+_MAX_CONNECTION_WAIT_SECONDS = 30.0  # SQLAlchemy's default for a full pool
+_CONNECTION_RETRY_SECONDS = 0.25
 _CANNOT_JOIN = (
     "the inbox cannot join a transaction, because it must commit before it reports an event as "
     "handled"
@@ -114,12 +122,13 @@ class HandlerTransactions(Generic[WorkT]):
     _write: sa.Update = attrs.field(init=False, repr=False)
     _outages: OutageClassifier = attrs.field(factory=OutageClassifier, init=False, repr=False)
     _lock_reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
+    _refusal_reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
     _connections: dict[sa.Dialect, InterruptibleConnections] = attrs.field(
         factory=dict, init=False, repr=False
     )
 
     def __attrs_post_init__(self) -> None:
-        _listen_to_sessions()
+        listen_for_transactions()
 
     @begin.validator
     def _reject_async_sessions(self, _: object, begin: object) -> None:
@@ -250,17 +259,33 @@ class HandlerTransactions(Generic[WorkT]):
         mark: Callable[[sa.Connection], ReasonT | None],
         guard: "_Guard",
     ) -> ReasonT | None:
-        try:
-            return self._mark(bind, mark, guard)
-        except OutboxStoreError as error:
-            cause = error.__cause__
-            is_closed = isinstance(cause, DBAPIError) and cause.connection_invalidated
-            may_reconnect = self.is_lazy and isinstance(bind, sa.Engine)
-            if not (is_closed and may_reconnect and guard.drop_connection()):
-                raise
-            _logger.info("reconnecting, because a pooled connection was closed: %s", error)
-        # After a disconnect, SQLAlchemy replaces all connections of the pool.
-        return self._mark(bind, mark, guard)
+        has_reconnected = False
+        wait_until = time.monotonic() + _MAX_CONNECTION_WAIT_SECONDS
+        while True:
+            try:
+                return self._mark(bind, mark, guard)
+            except OutboxStoreError as error:
+                if not (self.is_lazy and isinstance(bind, sa.Engine)):
+                    raise
+                if is_too_many_connections(error.__cause__) and time.monotonic() < wait_until:
+                    self._wait_for_connection(bind, error)
+                    guard.check_call()
+                elif _is_disconnect(error) and not has_reconnected and guard.drop_connection():
+                    has_reconnected = True  # a disconnect replaces all connections of the pool
+                    _logger.info("reconnecting, because a pooled connection was closed: %s", error)
+                else:
+                    raise
+
+    def _wait_for_connection(self, engine: sa.Engine, refusal: OutboxStoreError) -> None:
+        """Another handler may return one to the pool, or another process may close one."""
+        shortage_of(engine).note_refusal()  # an engine with a ``creator`` has not done so
+        if self._refusal_reminder.take():
+            _logger.warning(
+                "a handler is waiting, because the database has no free connection: raise its "
+                "limit, or lower the engine's pool_size and max_overflow (%s)",
+                refusal,
+            )
+        sleep(_CONNECTION_RETRY_SECONDS)
 
     def _mark(
         self,
@@ -270,14 +295,16 @@ class HandlerTransactions(Generic[WorkT]):
     ) -> ReasonT | None:
         session, watch = guard.session, guard.watch
         watch.start(Step.CONNECT)
-        with translated():
+        with translated(), _wrapping_driver_errors(bind.engine):
             if session.in_nested_transaction() and (root := session.get_transaction()):
                 # Mark before the SAVEPOINT of ``commits_as_savepoints``, which may be rolled back.
                 connection = root.connection(None, clause=self._write)
             else:
                 connection = session.connection(bind_arguments={"bind": bind})
         watch_errors(connection.dialect)
-        if is_autocommit(connection):
+        with translated(), _wrapping_driver_errors(bind.engine, connection):
+            commits_each_statement = is_autocommit(connection)
+        if commits_each_statement:
             raise UnitOfWorkError(
                 "the session's connection is in AUTOCOMMIT, so the inbox row and the handler's "
                 "changes would not be stored atomically"
@@ -286,14 +313,12 @@ class HandlerTransactions(Generic[WorkT]):
             problem = f"{connection.engine.url!r} would begin transactions too late"
             raise ConfigurationError([f"{problem}: call make_sqlite_safe(engine) first"])
         rules = transactions_of(connection.dialect)
-        try:
+        with translated(connection, self.table):
             watch.connected(connection)
             rules.take_write_lock(connection, self.table)
             skip_reason = mark(connection)
             if skip_reason is Handling.REPEATED and rules.shows_unreplicated_commits:
                 session.commit()  # waits until a synchronous standby has the first delivery
-        except SQLAlchemyError as error:
-            raise translate_error(error, connection, self.table) from error
         if skip_reason is None:
             watch.start(Step.HANDLER)
             guard.protect(connection)
@@ -314,8 +339,32 @@ class HandlerTransactions(Generic[WorkT]):
         if isinstance(work, SqlAlchemyUnitOfWork) and not _has_ended_in_savepoint(work):
             work.commit()
         else:
-            with translated(connection), conflicts_translated():
+            with commit_translated(connection), conflicts_translated():
                 session.commit()
+
+
+@contextlib.contextmanager
+def _wrapping_driver_errors(
+    engine: sa.Engine, connection: sa.Connection | None = None
+) -> Iterator[None]:
+    """Do what SQLAlchemy does after a failed statement, for a call that bypasses its cursors.
+
+    MySQL's drivers query the server to set an isolation level, and one of them to read autocommit.
+    """
+    try:
+        yield
+    except engine.dialect.loaded_dbapi.Error as error:
+        is_lost = engine.dialect.is_disconnect(error, None, None)
+        if is_lost:
+            replace_connections(engine)
+            if connection is not None:
+                connection.invalidate(error)
+        raise DBAPIError(None, None, error, connection_invalidated=is_lost) from error
+
+
+def _is_disconnect(error: OutboxStoreError) -> bool:
+    cause = error.__cause__
+    return isinstance(cause, DBAPIError) and cause.connection_invalidated
 
 
 def _finish_closing(session: Session) -> None:
@@ -400,13 +449,14 @@ class _Guard:
         """Make the session connect again if the mark has lost its connection; return if it will."""
         connection = self._unmarked
         self._unmarked = None
-        # The public way is a rollback, which would also discard the handler's pending objects.
-        in_session = getattr(self.session.get_transaction(), "_connections", {})
-        if connection is None or connection not in in_session:
-            return False
-        del in_session[connection]
-        del in_session[connection.engine]
-        connection.close()
+        if connection is not None:  # otherwise, it was lost before the session began on it
+            # The public way is a rollback, which would also discard the handler's pending objects.
+            in_session = getattr(self.session.get_transaction(), "_connections", {})
+            if connection not in in_session:
+                return False
+            del in_session[connection]
+            del in_session[connection.engine]
+            connection.close()
         self.watch.forget_connection()
         return True
 
@@ -507,7 +557,7 @@ class _Guard:
 
 
 @functools.cache
-def _listen_to_sessions() -> None:
+def listen_for_transactions() -> None:
     """Listen on the class, because a listener for each session takes a tenth of an event's time."""
     sa.event.listen(Session, "after_begin", _after_begin, insert=True)
     sa.event.listen(Session, "after_commit", _after_commit, insert=True)

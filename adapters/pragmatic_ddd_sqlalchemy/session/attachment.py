@@ -7,9 +7,11 @@ mixed into the class of that one instance.
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, cast
 
+import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
 
@@ -21,12 +23,43 @@ from pragmatic_ddd_sqlalchemy.session.failures import watch_async_sessions
 from pragmatic_ddd_sqlalchemy.session.tracking import Attachment, OutboxSession
 
 _ATTACHMENT = "_pragmatic_ddd_attachment"  # an attribute of an engine or a session class
+_HOLDER = "_pragmatic_ddd_holder"  # a weak reference to what has that attribute for an engine
 _ADOPTED_CLASS = "_pragmatic_ddd_adopted"
 _ANY_WRITE = sa.update(sa.table("outbox"))
 
 
 class _AdoptedSession(OutboxSession):
     """A session that was created without an outbox."""
+
+
+class _Holder:
+    """Has the outbox of an engine that must not keep it alive."""
+
+
+@attrs.frozen(eq=False)
+class _EngineFirst:
+    """The ``outbox_attachment`` of a factory without a bind, whose sessions may use any engine.
+
+    Attributes:
+        factory: The factory, which may get a bind later.
+        fallback: Its own outbox, for an engine that has none.
+    """
+
+    factory: Any
+    fallback: Attachment
+    _write: sa.Update = attrs.field(init=False)
+
+    @_write.default
+    def _write_to_the_outbox(self) -> sa.Update:
+        return sa.update(self.fallback.table)
+
+    def __get__(self, session: Session | None, _owner: type) -> Attachment:
+        if session is not None and not _is_bound(self.factory):
+            # An override, such as Flask-SQLAlchemy's, may need an application context.
+            with contextlib.suppress(Exception):
+                engine = session.get_bind(clause=self._write).engine
+                return _attachment_of(engine) or self.fallback
+        return self.fallback
 
 
 def attach_to(target: Any, attachment: Attachment) -> sa.Engine | None:  # noqa: ANN401
@@ -40,7 +73,7 @@ def attach_to(target: Any, attachment: Attachment) -> sa.Engine | None:  # noqa:
     watch_async_sessions()
     engine = getattr(target, "sync_engine", target)
     if isinstance(engine, sa.Engine):
-        _attach_to_future_sessions(engine, attachment)
+        _attach_to_future_sessions(outbox_holder(engine), attachment)
         return engine
     if isinstance(target, type) and not _is_sqlalchemys(target):
         if issubclass(target, Session):
@@ -53,11 +86,11 @@ def attach_to(target: Any, attachment: Attachment) -> sa.Engine | None:  # noqa:
     if hasattr(getattr(factory, "class_", None), "sync_session_class"):
         inner = factory.kw.get("sync_session_class") or factory.class_.sync_session_class
         if isinstance(inner, sessionmaker):
-            attach_to(inner, attachment)
+            inner.class_ = _hooked(inner.class_, factory, attachment)
         else:
-            factory.configure(sync_session_class=_hooked(inner, attachment))
+            factory.configure(sync_session_class=_hooked(inner, factory, attachment))
     elif isinstance(factory, sessionmaker):
-        factory.class_ = _hooked(factory.class_, attachment)
+        factory.class_ = _hooked(factory.class_, factory, attachment)
     else:
         raise TypeError(
             "sessions must be a sessionmaker (plain, scoped or async), your own session subclass "
@@ -74,6 +107,31 @@ def adopt_idle(session: Session) -> bool:
     return is_idle and _adopt(session)
 
 
+def hold_outbox_elsewhere(engine: sa.Engine) -> object:
+    """Return an object that keeps the engine's future outboxes alive, in place of the engine."""
+    holder = outbox_holder(engine)
+    if holder is engine:
+        holder = _Holder()
+        vars(engine).pop(_ATTACHMENT, None)
+        setattr(engine, _HOLDER, weakref.ref(holder))
+    return holder
+
+
+def outbox_holder(engine: sa.Engine) -> object:
+    """Return the object that has an engine's outbox, which is usually the engine itself."""
+    reference = vars(engine).get(_HOLDER)
+    return (reference and reference()) or engine
+
+
+def _attachment_of(engine: sa.Engine) -> Attachment | None:
+    attachment = getattr(outbox_holder(engine), _ATTACHMENT, None)
+    return attachment or getattr(outbox_holder(root_engine(engine)), _ATTACHMENT, None)
+
+
+def _is_bound(factory: Any) -> bool:  # noqa: ANN401  # sync or async
+    return bool(factory.kw.get("bind") or factory.kw.get("binds"))
+
+
 def _is_sqlalchemys(kind: type) -> bool:
     return kind.__module__.startswith("sqlalchemy.")
 
@@ -86,7 +144,8 @@ def _own_sync_class(async_class: Any) -> type:  # noqa: ANN401
     return inner
 
 
-def _hooked(session_class: type[Session], attachment: Attachment) -> type[OutboxSession]:
+def _hooked(session_class: type[Session], factory: object, own: Attachment) -> type[OutboxSession]:
+    attachment = own if _is_bound(factory) else cast("Attachment", _EngineFirst(factory, own))
     if "outbox_attachment" in vars(session_class) and issubclass(session_class, OutboxSession):
         session_class.outbox_attachment = attachment
         return session_class
@@ -159,9 +218,7 @@ def _adopted_class(kind: type[Session]) -> type[Session]:
 def _attachment_of_binds(session: Session) -> tuple[sa.Engine, Attachment] | tuple[None, None]:
     for bind in _binds(session):
         engine = bind.engine
-        attachment: Attachment | None = getattr(engine, _ATTACHMENT, None) or getattr(
-            root_engine(engine), _ATTACHMENT, None
-        )
+        attachment = _attachment_of(engine)
         if attachment is not None:
             if session.bind is not bind:
                 session.bind_table(attachment.table, bind)

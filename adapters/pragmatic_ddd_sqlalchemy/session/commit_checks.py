@@ -200,7 +200,7 @@ def _is_commit_statement(statement: str, dialect: sa.Dialect) -> bool:
     return transactions_of(dialect).commit_statements.match(statement) is not None
 
 
-def _check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
+def check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
     """Call ``check`` just before a transaction commits. If it raises, nothing is committed."""
     _guard(root.connection.dialect)
     _checks.setdefault(root, []).append(check)
@@ -219,7 +219,8 @@ def _guard(dialect: sa.Dialect) -> None:
     if _GUARDED not in vars(dialect):  # a store may have wrapped do_commit since
         vars(dialect)[_GUARDED] = True
         watch_errors(dialect)
-        sa.event.listen(dialect, "do_execute", _check_statement)
+        # Not a listener, because adding one fails the threads that are running the others.
+        vars(dialect)["do_execute"] = functools.partial(_checked_execute, dialect.do_execute)
         guarded = _GuardedCommit(dialect, dialect.do_commit)
         dialect.do_commit = guarded  # type: ignore[method-assign,assignment]
         two_phase = _GuardedTwoPhase(
@@ -229,12 +230,20 @@ def _guard(dialect: sa.Dialect) -> None:
         dialect.do_commit_twophase = two_phase.commit  # type: ignore[method-assign]
 
 
-def _check_statement(
-    _cursor: object, statement: str, _parameters: object, context: ExecutionContext | None
+def _checked_execute(
+    do_execute: Callable[..., None],
+    cursor: object,
+    statement: str,
+    parameters: object,
+    context: ExecutionContext | None = None,
 ) -> None:
+    if context is not None and _is_commit_statement(statement, context.dialect):
+        _check_commit_statement(context)
+    do_execute(cursor, statement, parameters, context)
+
+
+def _check_commit_statement(context: ExecutionContext) -> None:
     """Report a statement that commits flushed aggregates before their events are inserted."""
-    if context is None or not _is_commit_statement(statement, context.dialect):
-        return
     connection = context.root_connection
     _run_checks(connection.connection)
     for participant in connection.info.get(_PARTICIPANTS_KEY, ()):
@@ -316,7 +325,7 @@ class _UnattachedTransaction:
                 continue
             self.watched.append(ref(share))
             self.is_autocommit |= is_autocommit(connection)
-            _check_before_commit(root, functools.partial(self._check, strict=strict))
+            check_before_commit(root, functools.partial(self._check, strict=strict))
 
     def _check(self, *, strict: bool) -> None:
         self.note_flush(only_unmodified=True)

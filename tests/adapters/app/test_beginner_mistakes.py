@@ -7,12 +7,15 @@ import logging
 import sys
 import threading
 import types
+from unittest import mock
 
 import httpx
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession
 
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.errors import ForeignEventError, SubscriptionError
 from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_local import InMemoryEventManager
@@ -192,3 +195,17 @@ def test_code_that_accepts_an_application_or_its_factory_keeps_working(new_app):
     app = new_app(events=[OrderPaid])
 
     assert (app() if callable(app) else app) is app
+
+
+@pytest.mark.parametrize(
+    "session", [mock.Mock(spec=AsyncSession), mock.MagicMock(), mock.create_autospec(orm.Session)]
+)
+def test_a_mocked_session_is_told_what_to_patch(session):
+    with pytest.raises(TypeError, match="patch enqueue or record_event"):
+        enqueue(session, SendReceipt())
+
+
+def test_a_composite_key_is_told_to_pass_one_column():
+    with pytest.raises(TypeError, match="pass one column of the key"):
+        OrderPaid(aggregate_id=(1, 2))
+    assert "one column of the key" in str(ForeignEventError("follows", (1, 2), "followed", "1/2"))

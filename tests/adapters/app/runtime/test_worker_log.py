@@ -14,9 +14,11 @@ from pragmatic_ddd.application.outbox.relay.service import RelayService
 from pragmatic_ddd_app import Application, Retry, RetryLater
 from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_cli import main
+from pragmatic_ddd_cli.terminal import set_up_logging
 from tests.adapters.sqlalchemy.durable.fixtures import database, database_named, new_engine
 from tests.adapters.sqlalchemy.durable.service import HOUR, Note, Step, an_app, publish, rows
 from tests.adapters.sqlalchemy.durable.workflow import idle
+from tests.script import ROOT
 from tests.waiting import eventually
 
 __all__ = ["database", "database_named", "new_engine"]
@@ -46,6 +48,20 @@ def start_lines(caplog, app):
 def test_the_command_prints_its_version(capsys):
     assert main(["--version"]) == 0
     assert capsys.readouterr().out == f"pragmatic-ddd {VERSION}\n"
+
+
+@pytest.mark.parametrize(("level", "is_logged"), [("info", True), (None, False)])
+def test_an_explicit_level_applies_although_logging_is_configured(level, is_logged, caplog):
+    packages = [path.name for path in (ROOT / "adapters").iterdir()]
+    for package in ("pragmatic_ddd", *packages):
+        caplog.set_level(logging.NOTSET, package)  # the fixture restores it afterwards
+    caplog.set_level(logging.WARNING)
+
+    set_up_logging(level)
+
+    for name in ("pragmatic_ddd.application.durable.call_log", "pragmatic_ddd_kafka.consumer"):
+        assert logging.getLogger(name).isEnabledFor(logging.INFO) is is_logged
+    assert not logging.getLogger("shop").isEnabledFor(logging.INFO)
 
 
 def test_a_worker_logs_its_set_up_and_each_call_at_info(new_engine, caplog):

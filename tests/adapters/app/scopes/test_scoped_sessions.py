@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime as dt
+import queue
 import secrets
 import threading
 
@@ -10,7 +11,8 @@ import redis
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd.errors import ClaimLostError, SubscriptionError
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater, SessionScope, enqueue
 from tests import servers
 from tests.adapters.app.scopes.host import Note, Write, on_every_database, sync_only
@@ -100,8 +102,29 @@ def test_a_caught_error_that_aborted_the_transaction_fails_the_attempt(host, is_
     assert host.deliver(middleware=[SessionScope(host.scoped)])
 
 
+def commit_after_remove(host):
+    host.scoped.remove()
+    host.session.add(Note(text="replaced"))
+    host.session.commit()
+
+
+def commit_after_rollback(host):
+    host.session.rollback()
+    host.session.execute(sa.insert(Note).values(text="executed"))
+    host.session.execute(sa.text("COMMIT"))
+
+
 @sync_only
-def test_a_handler_that_returns_after_its_timeout_commits_nothing(host):
+@pytest.mark.parametrize(
+    "late",
+    [
+        lambda host: None,
+        lambda host: host.session.commit(),
+        commit_after_remove,
+        commit_after_rollback,
+    ],
+)
+def test_a_handler_commits_nothing_after_its_timeout(host, late):
     may_return = threading.Event()
     has_ended = threading.Event()
 
@@ -116,12 +139,38 @@ def test_a_handler_that_returns_after_its_timeout_commits_nothing(host):
     def write(job: Write):
         host.session.add(Note(text="late"))
         may_return.wait(60)
+        late(host)
 
     with host.create(middleware=[note_end, SessionScope(host.scoped)]) as app:
         host.store()
         app.wait_until_idle(dt.timedelta(minutes=1))
         may_return.set()
         assert has_ended.wait(60)
+
+    with host.engine.begin():
+        pass  # this would commit what the pooled connection still has
+    assert host.notes() == []
+
+
+@sync_only
+def test_a_commit_whose_flush_outlasts_the_timeout_stores_nothing(host):
+    errors = queue.Queue()
+
+    def wait_for_timeout(*_):
+        eventually(lambda: current_call.get().interruption)
+
+    @host.router.subscriber("slow", timeout=dt.timedelta(milliseconds=50), retry=Retry(attempts=1))
+    def write(job: Write):
+        host.session.add(Note(text="late"))
+        sa.event.listen(host.session, "before_flush", wait_for_timeout)
+        try:
+            host.session.commit()
+        except ClaimLostError as error:
+            errors.put(error)
+
+    with host.create(middleware=[SessionScope(host.scoped)]):
+        host.store()
+        assert "did not finish" in str(errors.get(timeout=60))
 
     assert host.notes() == []
 

@@ -1,0 +1,194 @@
+"""The factory of the Flask guide, called more than once, and writes that stay in ``db.session``."""
+
+import gc
+import weakref
+
+import pytest
+import sqlalchemy as sa
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import orm
+
+from pragmatic_ddd_app import Application, Job, Router, SessionScope, enqueue
+from pragmatic_ddd_app.session_arguments import outbox_of, sync_session_of
+from pragmatic_ddd_pytest import OutboxTester
+from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+
+
+class SendMail(Job, name="flask.send-mail"):
+    pass
+
+
+class Shop:
+    def __init__(self, folder):
+        self.folder = folder
+        self.db = SQLAlchemy()
+        self.router = Router()
+        self.engines = weakref.WeakSet()
+        self.handle = lambda: None
+        self.router.subscriber("mail", event_type=SendMail)(lambda _: self.handle())
+
+        class Note(self.db.Model):
+            id = sa.Column(sa.Integer, primary_key=True)
+
+        self.note_class = Note
+
+    def create_app(self, name, *, sessions=True, scope=True):
+        db = self.db
+        web = Flask(name)
+        web.config["SQLALCHEMY_DATABASE_URI"] = f"sqlite:///{self.folder}/{name}.db"
+        db.init_app(web)
+        with web.app_context():
+            self.engines.add(db.engine)
+            web.extensions["pragmatic_ddd"] = Application.service(
+                "shop",
+                db.engine,
+                metadata=db.metadata,
+                routers=[self.router],
+                sessions=db.session if sessions else None,
+                middleware=[lambda _: web.app_context(), *[SessionScope(db.session)] * scope],
+            )
+            db.create_all()
+        return web
+
+    def enqueue_mail(self):
+        enqueue(self.db.session, SendMail())
+        self.db.session.commit()
+
+
+@pytest.fixture
+def shop(tmp_path):
+    warn_once.cache_clear()
+    shop = Shop(tmp_path)
+    yield shop
+    for engine in shop.engines:
+        engine.dispose()
+
+
+def app_of(web):
+    return web.extensions["pragmatic_ddd"]
+
+
+@pytest.mark.parametrize("second_name", ["first", "second"])
+def test_each_app_keeps_its_outbox(shop, second_name):
+    first = shop.create_app("first")
+    second = shop.create_app(second_name)
+
+    for web in (first, second):
+        with web.app_context(), OutboxTester(app_of(web)) as tester:
+            shop.enqueue_mail()
+            assert len(tester.deliver()) == 1
+            assert outbox_of(sync_session_of(shop.db.session)) is app_of(web).outbox
+
+
+def test_an_applications_own_sessions_keep_its_outbox_on_a_shared_engine(shop):
+    web = shop.create_app("first")
+    app = app_of(web)
+    later = Application.service("later", app.engine, metadata=sa.MetaData())
+
+    def find_outbox(_: None, session: orm.Session):
+        return outbox_of(session)
+
+    with web.app_context():
+        assert outbox_of(sync_session_of(shop.db.session)) is later.outbox
+        assert outbox_of(app.session()) is app.outbox
+        assert app.execute(find_outbox, None) is app.outbox
+
+
+def test_a_factory_keeps_its_outbox_if_it_is_bound_or_the_engine_has_none(shop):
+    first = app_of(shop.create_app("first"))
+    second = app_of(shop.create_app("second"))
+    factory = orm.sessionmaker()
+    first.outbox.attach(factory)
+
+    assert outbox_of(factory(bind=sa.create_engine("sqlite://"))) is first.outbox
+    assert outbox_of(factory(bind=second.engine)) is second.outbox
+    factory.configure(bind=second.engine)
+    assert outbox_of(factory()) is first.outbox
+
+
+def test_an_unused_app_is_freed_also_after_it_has_run(shop):
+    def run_app():
+        web = shop.create_app("first")
+        with app_of(web) as app, web.app_context():
+            shop.enqueue_mail()
+            assert app.wait_until_idle()
+            app.engine.dispose()
+        return weakref.ref(web)
+
+    unused = run_app()
+    shop.create_app("latest")  # db.session keeps the latest outbox, for other engines
+    gc.collect()
+
+    assert unused() is None
+
+
+def test_the_engine_of_the_latest_app_keeps_its_outbox(shop):
+    engine = app_of(shop.create_app("first", sessions=False)).engine
+    gc.collect()
+
+    with orm.Session(engine) as session:
+        assert outbox_of(session).store.engine is engine
+
+
+@pytest.mark.parametrize("sessions", [False, True])
+@pytest.mark.parametrize("scope", [False, True])
+def test_a_handlers_uncommitted_writes_are_stored_or_reported(shop, sessions, scope, caplog):
+    web = shop.create_app("first", sessions=sessions, scope=scope)
+    shop.handle = lambda: shop.db.session.add(shop.note_class())
+    with OutboxTester(app_of(web)) as tester:
+        with web.app_context():
+            shop.enqueue_mail()
+        tester.deliver()
+
+    with web.app_context():
+        assert shop.note_class.query.count() == scope
+    assert ["add SessionScope" in message for message in caplog.messages] == [True] * (not scope)
+
+
+@pytest.mark.parametrize("sessions", [False, True])
+@pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.parametrize("step", ["reads", "adds", "flushes", "commits"])
+def test_a_commands_uncommitted_writes_are_reported_and_kept(
+    shop, sessions, has_begun, step, caplog
+):
+    web = shop.create_app("first", sessions=sessions)
+    session = shop.db.session
+
+    def add_note(_: None):
+        shop.note_class.query.count()
+        if step != "reads":
+            session.add(shop.note_class())
+        if step == "flushes":
+            session.flush()
+        if step == "commits":
+            session.commit()
+
+    with web.test_request_context():
+        if has_begun:
+            shop.note_class.query.count()
+        app_of(web).execute(add_note, None)
+        session.commit()
+        assert shop.note_class.query.count() == (step != "reads")
+
+    is_reported = step in ("adds", "flushes")
+    assert ["in place of db.session" in text for text in caplog.messages] == [True] * is_reported
+
+
+@pytest.mark.parametrize(
+    ("context", "is_testing", "warns"),
+    [
+        ("app_context", False, False),
+        ("test_request_context", True, False),
+        ("test_request_context", False, True),
+    ],
+)
+def test_only_a_real_request_expects_a_running_application(
+    shop, context, is_testing, warns, caplog
+):
+    web = shop.create_app("first")
+    web.testing = is_testing
+    with getattr(web, context)():
+        shop.enqueue_mail()
+
+    assert ("the application is not running" in caplog.text) is warns
