@@ -51,11 +51,11 @@ _SUITES = {
     "operations": (_WAITING, [f"{_SQLALCHEMY}/operations", f"{_SQLALCHEMY}/read_models"]),
     "rabbitmq": (_WAITING, ["tests/adapters/rabbitmq"]),
     "redis": (_WAITING, ["tests/adapters/redis"]),
+    "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
     "acceptance": (_BUSY, ["tests/acceptance"]),
     "contracts": (_BUSY, ["tests/contracts"]),
     "unit": (_WAITING, ["tests/unit"]),
     "compat": (_WAITING, ["tests/compat"]),
-    "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
 }
 _PHASES = {"serverless": "not needs_server", "server": "needs_server"}
 _GROUPS = {"basic": "not extended", "extended": "extended"}
