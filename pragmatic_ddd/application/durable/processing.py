@@ -266,7 +266,10 @@ class _Attempt:
         try:
             is_held = self.subscriber.workers.blocking(mark)
         except OutboxStoreError as error:
-            self.fail(item, error, self.waiting(item.delivery))
+            result = self.waiting(item.delivery)
+            self.fail(item, error, result)
+            # The retries after an outage fail here, before the handler can.
+            self.processor.outages.record(self.handler, self.began_at, result.retry_in)
             return
         queue = item.queue
         finished = item.queue.finished

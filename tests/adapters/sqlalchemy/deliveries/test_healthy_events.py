@@ -139,7 +139,8 @@ def test_a_process_is_not_ready_while_only_its_handlers_cannot_connect(app, data
     def refuse_handlers(connection):
         if is_refusing.is_set() and threading.current_thread().name == "subscriber ship":
             connection.close()
-            raise sqlite3.OperationalError("too many connections")
+            refusal = sqlite3.OperationalError("too many connections")
+            raise sa.exc.OperationalError(None, None, refusal)  # as a failed connect does
 
     @app.subscriber("ship", retry=ONCE)
     def ship(event: Step, session: Session):
