@@ -56,6 +56,7 @@ def test_a_bad_dead_letter_and_a_repeated_call_without_a_session_break_no_rule()
         ({"dead_letters": [BAD]}, "overtaken"),
         ({"dead_letters": [SECOND_PLAIN]}, "healthy_dead_letters"),
         ({"calls": calls((1, False), (1, False))}, "unmarked_repeats"),
+        ({"calls": calls((1, False), (1, True), (1, False))}, "unmarked_repeats"),
         ({"calls": calls((1, False), (1, True), (2, False))}, "unmarked_repeats"),
     ],
 )
@@ -63,6 +64,12 @@ def test_a_violation_breaks_its_rule(change, violation) -> None:
     figures = judge(**CORRECT | change)
 
     assert broken_rules({"neighbours": figures}) == [f"neighbours.{violation} is 1, not 0"]
+
+
+def test_the_first_call_of_a_stalled_process_may_start_after_its_repetition() -> None:
+    figures = judge(**CORRECT | {"calls": calls((1, True), (1, False))})
+
+    assert (figures["repeats"], figures["unmarked_repeats"]) == (1, 0)
 
 
 def test_a_job_overlaps_only_if_its_previous_process_continues() -> None:

@@ -26,7 +26,7 @@ def judge(
         traced: The finished healthy calls without a session, in order. These may be repeated.
         bad_notes: The starts and ends of the bad jobs, in order.
         dead_letters: The calls that are dead letters at the end.
-        calls: The start of every call, in order, with its attempt number as the amount.
+        calls: The start of every call, with its attempt number as the amount.
     """
     entries = [Entry(call, age=0) for call in (*journal, *dict.fromkeys(traced))]
     counts = durable.judge(entries, expected=expected, optional=set(), overdue=set())
@@ -46,10 +46,13 @@ def _repeats(calls: Sequence[Note]) -> Iterator[Note]:
 
     No handler here raises ``RetryLater``, pauses or takes batches, so only an interruption repeats
     an attempt number. The mark must then stay for the later attempts.
+
+    A process that stalls just before a call can reach the handler after its successor. That is
+    still the first call, so the unmarked calls of an attempt are judged before the marked ones.
     """
     attempts: set[tuple[Call, int]] = set()
     interrupted: set[Call] = set()
-    for note in calls:
+    for note in sorted(calls, key=lambda note: (note.amount, note.what != "call")):
         if (note.call, note.amount) in attempts:
             interrupted.add(note.call)
         attempts.add((note.call, note.amount))
