@@ -10,10 +10,10 @@ import attrs
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from pragmatic_ddd.domain import AggregateRoot, IRuleValidator
-from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import DryRunResult, IRepository
 from pragmatic_ddd_app.async_bridges import IAsyncRepository, as_sync_repository, with_children
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
+from pragmatic_ddd_sqlalchemy.errors import unwrapped_translated
 from pragmatic_ddd_sqlalchemy.event_loops import uninterrupted
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
@@ -125,7 +125,5 @@ class AsyncUnitOfWork:
         await asyncio.shield(self._run(lambda: self._work.__exit__(kind, error, traceback)))
 
     async def _run(self, call: Callable[[], T]) -> T:
-        try:
+        with unwrapped_translated():
             return await self.session.run_sync(lambda _: call())
-        except ConnectionError as error:  # asyncpg does not wrap it in a DB-API error
-            raise OutboxStoreError(f"{type(error).__name__}: {error}") from error

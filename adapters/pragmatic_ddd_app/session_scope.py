@@ -17,7 +17,7 @@ from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
-from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.errors import translated, unconfirmed_commit_reported
 from pragmatic_ddd_sqlalchemy.session.commit_checks import check_before_commit
 from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER
 
@@ -129,7 +129,8 @@ def new_scoped_session(scoped: ScopedSession) -> Iterator[Session | AsyncSession
                     check_committable(connection)
         last = current_session(scoped)  # the handler may have called remove()
         if last is not None and (last.autobegin or last.in_transaction()):
-            last.commit()
+            with unconfirmed_commit_reported():
+                last.commit()
 
 
 @contextlib.contextmanager

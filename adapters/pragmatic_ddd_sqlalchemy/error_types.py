@@ -1,10 +1,18 @@
 """The adapter's exceptions. Applications import them from ``errors``."""
 
-from typing import ClassVar
+import functools
+from typing import ClassVar, TypeVar, cast
 
 from sqlalchemy.exc import DontWrapMixin, OperationalError
 
-from pragmatic_ddd.errors import ConcurrencyError, InfrastructureError, OutboxStoreError
+from pragmatic_ddd.errors import (
+    CommitOutcomeUnknownError,
+    ConcurrencyError,
+    InfrastructureError,
+    OutboxStoreError,
+)
+
+ErrorT = TypeVar("ErrorT", bound=OutboxStoreError)
 
 # Pickles, spans and tracebacks name a class by its module, which has been released.
 _MODULE = "pragmatic_ddd_sqlalchemy.errors"
@@ -39,6 +47,12 @@ class InsertDisconnectedError(OperationalError, OutboxStoreError):
     __module__ = _MODULE
 
 
+class StoreOutcomeUnknownError(CommitOutcomeUnknownError):
+    """A store's own commit was not confirmed. Unlike a command, its operation can be repeated."""
+
+    retryable: ClassVar[bool] = True
+
+
 class ColumnValueError(InfrastructureError, DontWrapMixin):
     """A value is invalid for its column type.
 
@@ -59,3 +73,29 @@ class ColumnValueError(InfrastructureError, DontWrapMixin):
 
     def __str__(self) -> str:
         return f"invalid value for a column of {self.column_type}: {self.reason}"
+
+
+def also_matching(kind: type[ErrorT], message: str, original: Exception) -> ErrorT:
+    """Return an error of this kind that ``except`` clauses for the original error catch as well."""
+    try:
+        combined = _combined(kind, type(original))
+        result = combined.__new__(combined)  # the constructors differ
+        vars(result).update(vars(original))
+        result.args = (message,)
+        if isinstance(result, OSError) and isinstance(original, OSError):
+            result.errno = original.errno
+            result.strerror = original.strerror
+    except (TypeError, AttributeError):  # its class cannot be extended, or is frozen
+        return kind(message)
+    return cast("ErrorT", result)
+
+
+@functools.cache
+def _combined(kind: type[OutboxStoreError], original: type[Exception]) -> type[OutboxStoreError]:
+    members = {
+        "__module__": kind.__module__,
+        "__str__": Exception.__str__,
+        "__reduce__": lambda self: (kind, self.args),
+        "retryable": kind.retryable,
+    }
+    return type(kind.__name__, (kind, original), members)

@@ -6,7 +6,7 @@ Each cause maps to one error::
     record changed since the snapshot,
     conflict in Group Replication
     lost connection, deadlock, timeout             OutboxStoreError           retryable
-    connection lost during COMMIT                  CommitOutcomeUnknownError  not retryable
+    anything but a refusal once COMMIT is sent     CommitOutcomeUnknownError  not retryable
     invalid value or statement, failed constraint  RefusedByDatabaseError     not retryable
 
 The back ends classify errors by the server's code, because drivers disagree about DB-API classes:
@@ -42,12 +42,14 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 from pragmatic_ddd_sqlalchemy.backends.selection import BACKENDS
+from pragmatic_ddd_sqlalchemy.error_origins import is_from_commit, is_unwrapped_driver_error
 from pragmatic_ddd_sqlalchemy.error_types import (
     ColumnValueError,
     InsertDisconnectedError,
     InvalidValueError,
     RefusedByDatabaseError,
     SerializationFailureError,
+    also_matching,
 )
 from pragmatic_ddd_sqlalchemy.tables import DDL
 
@@ -71,6 +73,12 @@ _ENDS_BY_ITSELF = (
 _PERMANENT_TYPES = (DataError, IntegrityError, NotSupportedError, ProgrammingError)
 
 _CREATE_OUTBOX = "check the URL, or run your migrations, or `pragmatic-ddd schema --create`"
+POOLER_ADVICE = (
+    "behind PgBouncer in transaction mode, set its max_prepared_statements (1.21 or later), or "
+    "disable prepared statements in the engine's connect_args: {'prepare_threshold': None} for "
+    "psycopg; {'statement_cache_size': 0, 'prepared_statement_cache_size': 0, "
+    "'prepared_statement_name_func': lambda: ''} for asyncpg"
+)
 
 
 def causes_of(error: BaseException | None) -> Cause:
@@ -128,6 +136,13 @@ def is_storage_failure(error: BaseException | None) -> bool:
     return Cause.STORAGE_FAILURE in causes_of(error)
 
 
+def is_too_many_connections(error: BaseException | None) -> bool:
+    """Return whether a limit has refused a new connection. It may be the driver's own error."""
+    if isinstance(error, Exception) and not isinstance(error, DBAPIError):
+        error = DBAPIError(None, None, error)
+    return Cause.TOO_MANY_CONNECTIONS in causes_of(error)
+
+
 def is_invalid_value(error: DBAPIError) -> bool:
     """Return whether the database rejected a value, and might accept the statement with another."""
     return Cause.INVALID_VALUE in causes_of(error)
@@ -146,13 +161,25 @@ def is_permanent(error: DBAPIError) -> bool:
 def is_commit_outcome_unknown(error: BaseException) -> bool:
     """Return whether the transaction may be committed although ``commit()`` raised this error.
 
-    For SQLAlchemy's errors from the ``commit()`` of a session or connection. Units of work raise
-    ``CommitOutcomeUnknownError`` instead, for which this returns true as well.
+    For any error from the ``commit()`` of a session or connection, such as a driver's timeout.
+    Units of work raise ``CommitOutcomeUnknownError`` instead, for which this returns true as well.
     """
-    if not isinstance(error, DBAPIError):
-        return isinstance(error, CommitOutcomeUnknownError)
-    is_unconfirmed = error.connection_invalidated or Cause.UNKNOWN_OUTCOME in causes_of(error)
-    return is_unconfirmed and error.statement is None
+    # This needs no traceback, which an error from another process has lost.
+    is_lost = isinstance(error, DBAPIError) and error.connection_invalidated and not error.statement
+    return is_lost or isinstance(error, CommitOutcomeUnknownError) or is_unconfirmed_commit(error)
+
+
+def is_unconfirmed_commit(error: BaseException | None) -> bool:
+    """Return whether the driver has failed to commit, other than by the server's refusal."""
+    if error is None or not is_from_commit(error):
+        return False
+    # A ``handle_error`` listener may have replaced SQLAlchemy's error.
+    if isinstance(error, DBAPIError):
+        response = error
+    else:
+        response = DBAPIError(None, None, error.__cause__ or error)
+    is_refused = isinstance(response, IntegrityError) or Cause.REFUSED_COMMIT in causes_of(response)
+    return response.connection_invalidated or not is_refused
 
 
 def is_lost_race(error: BaseException | None) -> bool:
@@ -178,7 +205,7 @@ def conflicts_translated() -> Iterator[None]:
 def translated(
     connection: sa.Connection | None = None, table: sa.Table | None = None
 ) -> Iterator[None]:
-    """Translate every SQLAlchemy error into an ``OutboxStoreError``.
+    """Translate every error of SQLAlchemy or its connections into an ``OutboxStoreError``.
 
     Args:
         connection: Invalidated if the error shows that it is unusable.
@@ -188,6 +215,43 @@ def translated(
         yield
     except SQLAlchemyError as error:
         raise translate_error(error, connection, table) from error
+    except Exception:
+        with unwrapped_translated():
+            raise
+
+
+@contextlib.contextmanager
+def unwrapped_translated() -> Iterator[None]:
+    """Translate only the connection errors that SQLAlchemy does not wrap, such as asyncpg's."""
+    try:
+        yield
+    except Exception as error:
+        if not is_unwrapped_driver_error(error):
+            raise
+        raise also_matching(OutboxStoreError, _describe(error), error) from error
+
+
+@contextlib.contextmanager
+def commit_translated(connection: sa.Connection | None = None) -> Iterator[None]:
+    """Like ``translated``, for a block that commits."""
+    try:
+        yield
+    except Exception as error:
+        if is_unconfirmed_commit(error):
+            raise unknown_outcome(error) from error
+        with translated(connection):
+            raise
+
+
+@contextlib.contextmanager
+def unconfirmed_commit_reported() -> Iterator[None]:
+    """Raise ``CommitOutcomeUnknownError`` where the other errors of a commit are not translated."""
+    try:
+        yield
+    except Exception as error:
+        if not is_unconfirmed_commit(error):
+            raise
+        raise unknown_outcome(error, keeps_class=True) from error
 
 
 def translate_error(
@@ -211,13 +275,25 @@ def with_notes(text: str, error: BaseException) -> str:
     return ": ".join([*getattr(error, "__notes__", ()), text])
 
 
-def unknown_outcome(error: BaseException) -> CommitOutcomeUnknownError:
-    """Return the error for a commit that failed after COMMIT may have reached the database."""
-    cause = getattr(error, "orig", error)
-    return CommitOutcomeUnknownError(
+def unknown_outcome(error: Exception, *, keeps_class: bool = False) -> CommitOutcomeUnknownError:
+    """Return the error for a commit that failed after COMMIT may have reached the database.
+
+    Args:
+        error: The result also matches its class, unless ``translated`` would replace that.
+        keeps_class: Whether the caller's other errors are not translated either.
+    """
+    message = (
         "the transaction may have been committed, together with its events; check whether the "
-        f"change is stored before retrying ({type(cause).__name__}: {cause})"
+        f"change is stored before retrying ({_describe(error)})"
     )
+    if isinstance(error, SQLAlchemyError) and not keeps_class:
+        return CommitOutcomeUnknownError(message)
+    return also_matching(CommitOutcomeUnknownError, message, error)
+
+
+def _describe(error: BaseException) -> str:
+    cause = getattr(error, "orig", error)
+    return f"{type(cause).__name__}: {cause}".removesuffix(": ")  # a timeout may have no message
 
 
 def _needs_repair(error: SQLAlchemyError) -> bool:
@@ -259,6 +335,8 @@ def _translate_driver_error(error: DBAPIError, table: sa.Table | None) -> Outbox
         return SerializationFailureError(text)
     if Cause.PACKET_TOO_LARGE in causes:
         text += "; increase max_allowed_packet or reduce the size of the data"
+    elif Cause.SHARED_SESSION in causes:
+        text += f"; {POOLER_ADVICE}"
     elif is_read_only(error):
         text += (
             "; if the session routes to replicas, its get_bind() must return the primary for "

@@ -12,7 +12,12 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from pragmatic_ddd.application.deferral import DeferredError, is_deferrable
 from pragmatic_ddd.domain.callables import synchronous_result
-from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
+from pragmatic_ddd.errors import (
+    ConfigurationError,
+    OutboxSchemaError,
+    OutboxStoreError,
+    UnitOfWorkError,
+)
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.connection_options import (
     READ_ONLY,
@@ -41,13 +46,14 @@ from pragmatic_ddd_sqlalchemy.connections.redirects import effective_engine
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
+from pragmatic_ddd_sqlalchemy.error_types import StoreOutcomeUnknownError
 from pragmatic_ddd_sqlalchemy.errors import (
-    is_commit_outcome_unknown,
+    commit_translated,
     is_conflict,
     is_database_locked,
     is_read_only,
+    is_unconfirmed_commit,
     translated,
-    unknown_outcome,
 )
 from pragmatic_ddd_sqlalchemy.event_loops import sleep
 
@@ -163,13 +169,11 @@ class SqlAlchemyTransactionOperations:
             )
         try:
             transaction.commit()
-        except BaseException as error:
+        except BaseException:
             # After a failed commit, close() alone would pool the connection without a rollback.
             if connection.get_transaction() is transaction:
                 _roll_back(connection, transaction)
-            if is_commit_outcome_unknown(error):
-                raise unknown_outcome(error) from error
-            with translated(connection):
+            with commit_translated(connection):
                 raise
         return result
 
@@ -231,11 +235,11 @@ class StoreTransactions:
         """Run ``work``, commit, and return its result.
 
         Raises:
-            OutboxStoreError: The last attempt failed. Nothing was changed, unless the connection
-                was lost during the commit.
+            CommitOutcomeUnknownError: The commit was not confirmed. It is retryable.
+            OutboxStoreError: The last attempt failed, and nothing was changed.
             DeferredError: The work is deferrable, and the SQLite file is in use.
         """
-        with translated(table=self.table):
+        with _reporting_unconfirmed(), translated(table=self.table):
             file_lock = self.backend.connections.file_lock
             if file_lock and is_deferrable() and not has_single_connection(self.engine):
                 return self._write_or_defer(work, file_lock)
@@ -368,9 +372,21 @@ def back_off(attempt: int) -> None:
     sleep(random.uniform(0, _BASE_BACKOFF_SECONDS * 2**attempt))  # noqa: S311  # jitter
 
 
+@contextmanager
+def _reporting_unconfirmed() -> Iterator[None]:
+    """Judge the cause, which for an async driver may be the cancellation by the store's timeout."""
+    try:
+        yield
+    except OutboxStoreError as error:
+        if not is_unconfirmed_commit(error.__cause__):
+            raise
+        message = f"{error}; the commit was not confirmed, and may have succeeded"
+        raise StoreOutcomeUnknownError(message) from error.__cause__
+
+
 def _roll_back(connection: sa.Connection, transaction: sa.RootTransaction) -> None:
     try:
         transaction.rollback()
-    except SQLAlchemyError:
+    except (SQLAlchemyError, OSError):
         # The connection is lost, so the server rolls back. Keep it out of the pool.
         connection.invalidate()

@@ -6,6 +6,7 @@ from contextvars import ContextVar
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener
 from pragmatic_ddd_sqlalchemy.read_models.emptying import LISTING_ADVICE
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
 from pragmatic_ddd_sqlalchemy.tables import DDL
@@ -25,7 +26,7 @@ def reject_in_read_model(action: str) -> None:
 
 def check_writes(connection: sa.Connection) -> None:
     """Reject the statements with which a read model changes other tables. Idempotent."""
-    sa.event.listen(connection, "before_execute", _check_statement)
+    add_listener(connection, "before_execute", _check_statement)
 
 
 def _check_statement(

@@ -26,6 +26,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_aborted_by_peer,
     is_lost_race,
     translate_error,
+    unwrapped_translated,
 )
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.transactions import back_off
@@ -119,7 +120,7 @@ class _Execution:
         name = self.function.name
         call = RunningCall(self.sessions, name, work.session, is_command=True)
         try:
-            with call, kept_open(work, name), conflicts_translated():
+            with call, kept_open(work, name), unwrapped_translated(), conflicts_translated():
                 result = self.function.call(self.command, work)
         except DBAPIError as error:  # the same error, whether an autoflush or the commit finds it
             raise translate_error(error, None, None) from error

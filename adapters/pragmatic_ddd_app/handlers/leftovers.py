@@ -20,7 +20,7 @@ from sqlalchemy.util import greenlet_spawn
 from pragmatic_ddd_app.flask_host import flask_session
 from pragmatic_ddd_app.running_call import current_caller
 from pragmatic_ddd_app.session_scope import ScopedSession, current_session, is_managed
-from pragmatic_ddd_sqlalchemy.connections.listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import WRITES
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession

@@ -40,8 +40,8 @@ class Outages:
 
     def on_error(self, context: ExceptionContext) -> None:
         """Record a lost COMMIT, after which rows may be claimed on insert but never announced."""
-        error = context.sqlalchemy_exception
-        if context.connection is not None and error and is_commit_outcome_unknown(error):
+        error = context.sqlalchemy_exception or context.original_exception
+        if context.connection is not None and is_commit_outcome_unknown(error):
             self._failed_at = monotonic()
 
 

@@ -17,6 +17,11 @@ def with_new_pool(engine: sa.Engine) -> sa.Engine:
     return own if engine is root else own.execution_options(**engine.get_execution_options())
 
 
+def replace_connections(engine: sa.Engine) -> None:
+    """Do what SQLAlchemy does after a disconnect. ``dispose`` would wait for a silent server."""
+    engine.pool._invalidate(None)  # type: ignore[arg-type]  # noqa: SLF001  # no public name
+
+
 def capacity_of(engine: sa.Engine) -> int | None:
     """Return how many connections an engine's pool can open, or ``None`` if it has no limit."""
     pool = engine.pool

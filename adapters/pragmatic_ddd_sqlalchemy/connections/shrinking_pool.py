@@ -25,6 +25,7 @@ from sqlalchemy.util import await_only
 from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IConnections
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, with_new_pool
+from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.event_loops import sleep
 
 # Polls with similar intervals coincide, which would keep a connection open for each of them. In a
@@ -32,7 +33,8 @@ from pragmatic_ddd_sqlalchemy.event_loops import sleep
 _QUIET_CALLS = 20
 _QUIET_SECONDS = 2.0
 _TURN_SECONDS = 0.1  # a longer call is not worth waiting for
-_TURN_CHECKS = 50
+_SHORTAGE_TURN_SECONDS = 2.0  # while the server refuses connections, all calls take turns
+_TURN_CHECK_SECONDS = 0.002
 
 
 @attrs.define(eq=False)
@@ -74,6 +76,7 @@ class ShrinkingPool:
         self._copies: list[_EngineCopy] = []
         self._call_times = deque([-math.inf], maxlen=_QUIET_CALLS)
         self._has_connected = False
+        self._shortage = shortage_of(engine)
         self._lock = threading.RLock()  # a signal handler may call the store
 
     @property
@@ -110,6 +113,11 @@ class ShrinkingPool:
         with self._lock:
             return self._remove([copy for copy in self._copies if copy.is_spare(unused_since)])
 
+    def remove_extra(self) -> list[sa.Pool]:
+        """Remove the free copies other than the first. The caller closes their pools."""
+        with self._lock:
+            return self._remove([copy for copy in self._copies[1:] if not copy.borrowers])
+
     def remove_all(self) -> list[sa.Pool]:
         """Remove all copies. The caller closes their pools."""
         with self._lock:
@@ -125,21 +133,24 @@ class ShrinkingPool:
         return self._slots.acquire(timeout=self._timeout)
 
     def _take_copy(self) -> _EngineCopy:
-        self._call_times.append(time.monotonic())
-        checks_left = _TURN_CHECKS
+        started = time.monotonic()
+        self._call_times.append(started)
         while True:
             with self._lock:
-                if not (checks_left and self._should_wait_for_first()):
+                if not self._should_wait_for_first(time.monotonic() - started):
                     copy = self._free_copy() or self._add_copy()
                     copy.borrowers += 1
                     copy.borrowed_at = time.monotonic()
                     copy.replace_expiring()
                     return copy
-            checks_left -= 1
-            sleep(_TURN_SECONDS / _TURN_CHECKS)
+            sleep(_TURN_CHECK_SECONDS)
 
-    def _should_wait_for_first(self) -> bool:
+    def _should_wait_for_first(self, waited_seconds: float) -> bool:
         if not self._copies or self._free_copy() is self._copies[0]:
+            return False
+        if self._shortage.is_current:
+            return waited_seconds < _SHORTAGE_TURN_SECONDS
+        if waited_seconds >= _TURN_SECONDS:
             return False
         now = time.monotonic()
         is_quiet = now - self._call_times[0] > _QUIET_SECONDS

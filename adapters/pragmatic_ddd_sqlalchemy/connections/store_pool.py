@@ -34,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     is_wrong_loop,
 )
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
+from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.connections.shrinking_pool import ShrinkingPool
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 from pragmatic_ddd_sqlalchemy.errors import with_notes
@@ -77,6 +78,7 @@ class StorePool:
         is_wanted = dialect.is_async or (self.is_separate and not is_embedded(dialect))
         self.is_separate = is_wanted and not has_single_connection(self.engine)
         reset_in_child(self._reset_after_fork)
+        shortage_of(self.engine).add_holder(self)
 
     def run(self, work: Callable[[sa.Engine], T]) -> T:
         """Call ``work`` with the engine to connect to, and return its result.
@@ -105,6 +107,10 @@ class StorePool:
         if cleaner is not None:
             cleaner.join(_JOIN_SECONDS)  # it may be closing a connection on the event loop
         self._thread.stop()
+
+    def give_way(self) -> bool:
+        """Close the idle connections but one; see ``shortages``."""
+        return self._close_removed(ShrinkingPool.remove_extra)
 
     def _run_on_a_loop(self, work: Callable[[sa.Engine], T]) -> T:
         application = application_loop_of(self.engine)
@@ -169,16 +175,24 @@ class StorePool:
 
     def _close_spare(self) -> bool:
         """Close the spare connections, and return whether the calling thread is still needed."""
-        try:
-            for loop, own in self._own.copy().items():
-                for pool in own.remove_spare(IDLE_SECONDS):
-                    self._dispose(pool, loop)
-        except Exception:  # must not stop the thread
-            _logger.exception("closing an idle database connection failed")
+        self._close_removed(lambda own: own.remove_spare(IDLE_SECONDS))
         with self._lock:
             if not self._can_shrink():
                 self._cleaner = None
             return self._cleaner is threading.current_thread()
+
+    def _close_removed(self, remove: Callable[[ShrinkingPool], list[sa.Pool]]) -> bool:
+        """Close what ``remove`` takes from each pool, and return whether there was anything."""
+        has_closed = False
+        try:
+            for loop, own in self._own.copy().items():
+                for pool in remove(own):
+                    # The copy whose connect was refused has nothing to free.
+                    has_closed |= isinstance(pool, sa.QueuePool) and pool.checkedin() > 0
+                    self._dispose(pool, loop)
+        except Exception:  # must neither stop the cleaner nor hide a refusal
+            _logger.exception("closing an idle database connection failed")
+        return has_closed
 
     def _close_pool(self, loop: asyncio.AbstractEventLoop | None) -> None:
         with self._lock:

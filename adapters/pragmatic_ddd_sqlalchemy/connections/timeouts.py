@@ -35,7 +35,8 @@ from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     application_loop_of,
     on_application_loop,
 )
-from pragmatic_ddd_sqlalchemy.connections.pools import with_new_pool
+from pragmatic_ddd_sqlalchemy.connections.pools import replace_connections, with_new_pool
+from pragmatic_ddd_sqlalchemy.connections.shortages import Shortage, shortage_of
 
 _logger = logging.getLogger(__name__)
 
@@ -188,7 +189,7 @@ class InterruptibleConnections:
     def abandon(self, checkout: Checkout) -> None:
         """Terminate the session of a lost connection, now or once the server is reachable."""
         if checkout.is_cancelled:
-            _replace_connections(self.engine)
+            replace_connections(self.engine)
         if checkout.session is not None:
             cause = "which was interrupted or timed out" if checkout.is_interrupted else _LOST
             self._abandoned[checkout.session] = cause
@@ -228,7 +229,7 @@ class InterruptibleConnections:
     def _release_locks_now(self, engine: sa.Engine) -> None:
         """Try at once, because there may be no next call: ``run --once`` exits on the error."""
         if engine.dialect.is_async:
-            _replace_connections(engine)
+            replace_connections(engine)
         with (
             contextlib.suppress(SQLAlchemyError),
             interruptible(engine),
@@ -260,11 +261,6 @@ def is_behind_pooler(connection: sa.Connection) -> bool:
     return int(session_id) != _handshake_id(connection.connection.driver_connection)
 
 
-def _replace_connections(engine: sa.Engine) -> None:
-    """Do what SQLAlchemy does after a disconnect. ``dispose`` would wait for the silent server."""
-    engine.pool._invalidate(None)  # type: ignore[arg-type]  # noqa: SLF001  # no public name
-
-
 def _install_hooks(engine: sa.Engine) -> None:
     """Cover the waits inside the pool: no event precedes a pre-ping or surrounds a connect."""
     dialect = engine.dialect
@@ -277,7 +273,12 @@ def _install_hooks(engine: sa.Engine) -> None:
             {_HOOKED: True},
             do_ping=functools.partial(_ping, dialect.do_ping),
             connect=functools.partial(
-                _connect, server, dialect.connect, dialect.driver, application_loop_of(engine)
+                _connect,
+                server,
+                dialect.connect,
+                dialect.driver,
+                application_loop_of(engine),
+                shortage_of(engine),
             ),
         )
 
@@ -292,6 +293,7 @@ def _connect(
     connect: Callable[..., DBAPIConnection],
     driver: str,
     application_loop: ApplicationLoop,
+    shortage: Shortage,
     /,
     *args: object,
     **kwargs: object,
@@ -300,7 +302,8 @@ def _connect(
     application_loop.has_no_creator = True
     if callable(password := kwargs.get("password")):  # asyncpg accepts one
         kwargs["password"] = on_application_loop(password)
-    return server.connect(functools.partial(connect, *args), kwargs, driver, _unpinned_checkout())
+    connect = functools.partial(connect, *args)
+    return shortage.connect(lambda: server.connect(connect, kwargs, driver, _unpinned_checkout()))
 
 
 def _unpinned_checkout() -> Checkout | None:

@@ -36,10 +36,10 @@ from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports.inbox import Handling
+from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import IRunningStatements
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
-from pragmatic_ddd_sqlalchemy.connections.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.connections.pools import replace_connections
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     check_not_aborted,
@@ -354,7 +354,8 @@ def _wrapping_driver_errors(
     try:
         yield
     except engine.dialect.loaded_dbapi.Error as error:
-        is_lost = engine.dialect.is_disconnect(error, None, None)
+        # Nothing else fails that read, and SQLAlchemy does not know the driver's message for it.
+        is_lost = connection is not None or engine.dialect.is_disconnect(error, None, None)
         if is_lost:
             replace_connections(engine)
             if connection is not None:

@@ -9,7 +9,6 @@ the server. A lost connection is then an outage only twice for the same event. I
 next delivery does not get as far as the handler.
 """
 
-import functools
 from collections import deque
 
 import attrs
@@ -21,6 +20,7 @@ from pragmatic_ddd.errors import (
     PragmaticError,
     UnitOfWorkError,
 )
+from pragmatic_ddd_sqlalchemy.error_types import also_matching
 from pragmatic_ddd_sqlalchemy.errors import (
     is_invalid_value,
     is_permanent,
@@ -70,20 +70,5 @@ def unavailable(error: Exception) -> InboxUnavailableError:
     is_matched = isinstance(error, SQLAlchemyError | OutboxStoreError | UnitOfWorkError | OSError)
     if not is_matched or isinstance(error, InboxUnavailableError):
         return InboxUnavailableError(message)
-    original: type = type(error)
-    combined = _combined_with(original)
-    result = combined.__new__(combined)  # the constructors differ
-    vars(result).update(vars(error))
-    result.args = (message,)
-    return result
-
-
-@functools.cache
-def _combined_with(original: type[Exception]) -> type[InboxUnavailableError]:
-    members = {
-        "__module__": InboxUnavailableError.__module__,
-        "__str__": Exception.__str__,
-        "__reduce__": lambda self: (InboxUnavailableError, self.args),
-        "retryable": True,  # even after an unknown commit outcome, which the inbox row reveals
-    }
-    return type(InboxUnavailableError.__name__, (InboxUnavailableError, original), members)
+    # It is retryable even after an unknown commit outcome, which the inbox row reveals.
+    return also_matching(InboxUnavailableError, message, error)

@@ -6,6 +6,7 @@ connection, and reconnects if that one does not arrive.
 """
 
 import contextlib
+import datetime as dt
 import logging
 import time
 from collections.abc import Callable
@@ -13,8 +14,10 @@ from collections.abc import Callable
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import IReceiver
+from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible, is_behind_pooler
 from pragmatic_ddd_sqlalchemy.event_loops import sleep
@@ -30,6 +33,8 @@ _logger = logging.getLogger(__name__)
 
 _PROBE_AFTER_SECONDS = 30.0
 _PROBE_TIMEOUT_SECONDS = 10.0
+# It grows, so that a server that stays near its limit rarely has to refuse a handler again.
+_ABSENCE = Backoff(base=dt.timedelta(minutes=2), cap=dt.timedelta(hours=1))
 
 
 @attrs.define(eq=False)
@@ -42,8 +47,8 @@ class Listener:
         notifier: Sends the probes, and interprets the payloads.
         wake: Called after notifications for the relays, and after each connect because some may
             have been missed.
-        is_optional: Whether the user has not asked for it. It then logs no warning, and does not
-            listen behind a pooler.
+        is_optional: Whether the user has not asked for it. It then logs no warning, does not
+            listen behind a pooler, and gives way when connections run out.
     """
 
     engine: sa.Engine
@@ -53,12 +58,15 @@ class Listener:
     is_optional: bool = attrs.field(default=False, kw_only=True)
     _receiver: IReceiver | None = attrs.field(default=None, init=False)
     _is_stopping: bool = attrs.field(default=False, init=False)
+    _is_giving_way: bool = attrs.field(default=False, init=False)
     _wake_up: WakeUp = attrs.field(factory=WakeUp, init=False)
     _failures: Failures = attrs.field(init=False)
     _thread: JoinableThread = attrs.field(init=False)
 
     def __enter__(self) -> None:
         self._failures = Failures("listening for outbox notifications", self.is_optional)
+        if self.is_optional:
+            shortage_of(self.engine).add_holder(self)
         self._thread = JoinableThread("outbox-listener", self._run)
         try:
             self._thread.start()
@@ -76,14 +84,38 @@ class Listener:
         self._thread.join(CLOSE_SECONDS)  # a thread that is still connecting ends by itself
         self.notifier.close()
 
+    def give_way(self) -> bool:
+        """Have the thread close its connection, and only poll for a while; see ``shortages``."""
+        receiver = self._receiver
+        if receiver is None or self._is_leaving:
+            return False
+        self._is_giving_way = True
+        receiver.interrupt()
+        return True
+
+    @property
+    def _is_leaving(self) -> bool:
+        return self._is_stopping or self._is_giving_way
+
     def _run(self) -> None:
+        absences = 0
         with contextlib.closing(StorePool(self.engine, is_separate=True)) as pool:
             while not self._is_stopping:
                 try:
                     pool.run(self._listen)
                 except Exception as error:  # noqa: BLE001  # the thread's outermost frame
-                    if not self._is_stopping:
+                    if not self._is_leaving:
                         self._wake_up.sleep(self._failures.record(error))
+                if self._is_giving_way:
+                    absences += 1
+                    self._stay_away(_ABSENCE.delay(absences).total_seconds())
+
+    def _stay_away(self, seconds: float) -> None:
+        _logger.info("the database has no free connection, so this process only polls for now")
+        self._wake_up.sleep(seconds)
+        while shortage_of(self.engine).is_current and not self._is_stopping:
+            self._wake_up.sleep(seconds)
+        self._is_giving_way = False
 
     def _listen(self, engine: sa.Engine) -> None:
         with store_call() as watch, interruptible(engine), contextlib.ExitStack() as stack:
@@ -99,11 +131,14 @@ class Listener:
                 receiver = self.notifier.notifications.listen(connection, self.table)
             stack.callback(receiver.close)
             self._receiver = receiver
-            self.wake()
-            self._forward(receiver)
+            try:
+                self.wake()
+                self._forward(receiver)
+            finally:
+                self._receiver = None
 
     def _forward(self, receiver: IReceiver) -> None:
-        while not self._is_stopping:
+        while not self._is_leaving:
             self.notifier.request()
             if not self._receive_within(receiver, _PROBE_TIMEOUT_SECONDS):
                 raise TimeoutError(
@@ -116,7 +151,7 @@ class Listener:
 
     def _receive_within(self, receiver: IReceiver, seconds: float) -> bool:
         end = time.monotonic() + seconds
-        while not self._is_stopping and (left := end - time.monotonic()) > 0:
+        while not self._is_leaving and (left := end - time.monotonic()) > 0:
             if payloads := receiver.receive(left):
                 self.notifier.dispatch(payloads, self.wake)
                 sleep(MIN_INTERVAL_SECONDS)

@@ -6,7 +6,16 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_cli import main
+from pragmatic_ddd_cli.targets import _NO_PREPARED_STATEMENTS
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyOutboxStore,
+    SqlAlchemyTransactionOperations,
+    outbox_table,
+)
+from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
 from tests.adapters.app.shop import Order, Paid, an_app, column, database
 from tests.services.disposable import disposable
 
@@ -107,3 +116,39 @@ def test_durable_subscribers_leave_no_state_in_the_pooled_sessions(direct, poole
 
     assert sorted(handled) == list(range(10))
     assert column(engine, "SHOW enable_seqscan") == ["on"]
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_doctor_names_the_remedy_for_prepared_statements(direct, pooled_url, driver):
+    def notes(url, **connect_args):
+        create = create_async_engine if driver == "asyncpg" else sa.create_engine
+        engine = create(url.set(drivername=f"postgresql+{driver}"), connect_args=connect_args)
+        store = SqlAlchemyOutboxStore(engine, outbox_table(sa.MetaData()))
+        [result] = [
+            result
+            for result in DatabaseChecks(store).run(skip=set(CHECKS) - {"isolation"})
+            if result.check == "isolation"
+        ]
+        assert result.status == "ok"
+        return [note.fix for note in result.notes]
+
+    assert notes(direct.url) == []
+    assert notes(pooled_url, **_NO_PREPARED_STATEMENTS[driver]) == []
+    [fix] = notes(pooled_url)
+    assert "prepare_threshold" in fix
+
+
+def test_the_error_of_a_clashing_prepared_statement_names_the_remedy(pooled_url):
+    engine = sa.create_engine(
+        pooled_url.set(drivername="postgresql+psycopg"), poolclass=sa.NullPool
+    )
+    operations = SqlAlchemyTransactionOperations(engine)
+
+    def repeat_a_statement():
+        with translated():
+            for _ in range(7):  # psycopg prepares the sixth
+                operations.connection.execute(sa.select(1))
+
+    operations.execute(repeat_a_statement)
+    with pytest.raises(OutboxStoreError, match=r"already exists.*prepare_threshold"):
+        operations.execute(repeat_a_statement)

@@ -45,6 +45,10 @@ class IServerChecks(Protocol):
         """Return the sequences that generate a table's ids, if this user may not use them."""
         return ()
 
+    def names_prepared_statements(self, connection: sa.Connection) -> bool:
+        """Return whether the driver leaves statements on the session, which a pooler may share."""
+        return False
+
     @abstractmethod
     def open_transactions(
         self, schema: str | None, connection: sa.Connection

@@ -23,7 +23,9 @@ class Cause(enum.Flag):
     READ_ONLY = enum.auto()
     SHUTDOWN = enum.auto()
     STORAGE_FAILURE = enum.auto()
-    UNKNOWN_OUTCOME = enum.auto()  # of a COMMIT
+    TOO_MANY_CONNECTIONS = enum.auto()  # for the server, the database or the user
+    SHARED_SESSION = enum.auto()  # a pooler has mixed up its clients' prepared statements
+    REFUSED_COMMIT = enum.auto()  # as the response to a COMMIT, it proves a rollback
     OUTAGE = enum.auto()  # any other condition that ends by itself
     # Whether a retry would fail again. Without either, the class of the driver's error decides.
     PERMANENT = enum.auto()

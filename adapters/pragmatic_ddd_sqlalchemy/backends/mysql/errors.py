@@ -9,9 +9,10 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause, server_co
 _DEADLOCK = 1213
 _PACKET_TOO_LARGE = 1153
 _ERROR_DURING_COMMIT = 1180
+_USER_LIMIT = 1226  # on connections, or on statements per hour
 _DEADLOCK_DURING_COMMIT = re.compile(r"Got error 149\b")  # the storage engine's number
 # Failed logins and per-user limits, for which Connector/Python raises ProgrammingError.
-_TRANSIENT = (1044, 1045, 1203, 1226)
+_TRANSIENT = (1044, 1045, 1203, _USER_LIMIT)
 
 _NUMBERS = {
     Cause.CONCURRENT_UPDATE: (1020,),  # record changed since the snapshot (MariaDB)
@@ -29,7 +30,14 @@ _NUMBERS = {
     Cause.READ_ONLY: (1290, 1792, 1836),  # --read-only, a read-only transaction, a read-only InnoDB
     Cause.SHUTDOWN: (1053,),
     Cause.STORAGE_FAILURE: (1021, 1114),  # disk full, table full
-    Cause.UNKNOWN_OUTCOME: (_ERROR_DURING_COMMIT,),
+    Cause.TOO_MANY_CONNECTIONS: (1040, 1203, _USER_LIMIT),
+    # Only numbers that prove it, because drivers and proxies make up others: Connector/Python
+    # reports its read timeout as 3024. These are conflicts (4), Galera node not ready, read-only
+    # (3), a full disk, table or binary log cache, and a rolled-back XA transaction (3).
+    Cause.REFUSED_COMMIT: (
+        *(1020, 1205, _DEADLOCK, 3101, 1047, 1290, 1792, 1836),
+        *(1021, 1114, 1197, 1402, 1613, 1614),
+    ),
     # Also Galera node not ready, interrupted, and timed out (MariaDB and MySQL).
     Cause.OUTAGE: (*_TRANSIENT, _ERROR_DURING_COMMIT, 1047, 1317, 1969, 3024),
     # Unknown column, privilege (2), invalid value, no default, SIGNAL, CHECK (MySQL and MariaDB).
@@ -45,6 +53,8 @@ def causes_of(error: DBAPIError) -> Cause:
     for cause, numbers in _NUMBERS.items():
         if number in numbers:
             causes |= cause
+    if number == _USER_LIMIT and "max_user_connections" not in str(error.orig):
+        causes &= ~Cause.TOO_MANY_CONNECTIONS
     return causes
 
 

@@ -23,6 +23,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
+from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener
 from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
 
 _logger = logging.getLogger(__name__)
@@ -113,7 +114,7 @@ def verify(connection: sa.Connection, session: MySqlSession) -> None:
         return
     # No variable shows a level that a ``begin`` listener sets for one transaction.
     sent: list[str] = []
-    sa.event.listen(connection, "before_cursor_execute", lambda *call: sent.append(call[2]))
+    add_listener(connection, "before_cursor_execute", lambda *call: sent.append(call[2]))
     with connection.begin():
         is_reliable &= not any("ISOLATION" in statement.upper() for statement in sent)
         if is_reliable:

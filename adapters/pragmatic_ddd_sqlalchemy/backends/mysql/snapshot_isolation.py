@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
 
 # Unlike SET SESSION, this takes no round trip, and cannot stay in effect after an error.
@@ -22,11 +23,11 @@ def without_snapshot_conflicts(connection: sa.Connection) -> Iterator[None]:
     if not limits_of(connection).has_snapshot_isolation:
         yield
         return
-    sa.event.listen(connection, "before_cursor_execute", _add_prefix, retval=True)
+    add_listener(connection, "before_cursor_execute", _add_prefix, retval=True)
     try:
         yield
     finally:
-        sa.event.remove(connection, "before_cursor_execute", _add_prefix)
+        remove_listener(connection, "before_cursor_execute", _add_prefix)
 
 
 def _add_prefix(

@@ -31,6 +31,7 @@ WHERE datname = current_database() AND pid <> pg_backend_pid() AND usename IS NO
     AND (backend_type IS NULL OR (backend_type = 'client backend' AND xact_start IS NOT NULL))
 ORDER BY xact_start
 """)
+_IS_PREPARED = sa.text("SELECT 1 FROM pg_prepared_statements WHERE statement = current_query()")
 _REPLICA_WAITS = sa.text("""
 SELECT EXTRACT(EPOCH FROM clock_timestamp() - query_start) FROM pg_stat_activity
 WHERE wait_event = 'SyncRep' AND query_start IS NOT NULL
@@ -54,6 +55,11 @@ class PostgreSqlServerChecks(IServerChecks):
 
     def denied_sequences(self, table_name: str, connection: sa.Connection) -> Sequence[str]:
         return connection.scalars(_DENIED_SEQUENCE, {"table": table_name}).all()
+
+    def names_prepared_statements(self, connection: sa.Connection) -> bool:
+        # psycopg prepares only a repeated statement, and asyncpg every one, including this probe.
+        threshold = getattr(connection.connection.driver_connection, "prepare_threshold", None)
+        return threshold is not None or connection.scalar(_IS_PREPARED) is not None
 
     def open_transactions(
         self, schema: str | None, connection: sa.Connection

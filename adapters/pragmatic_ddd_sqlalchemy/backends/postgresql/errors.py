@@ -1,5 +1,7 @@
 """PostgreSQL's error codes, which are SQLSTATEs."""
 
+import re
+
 from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause, first_argument, server_code
@@ -18,8 +20,8 @@ _STATES = {
     # that is terminated.
     Cause.SHUTDOWN: ("57P02", "57P03"),
     Cause.STORAGE_FAILURE: ("53100", "58030"),  # disk full, I/O error
-    # Transaction resolution unknown, statement completion unknown.
-    Cause.UNKNOWN_OUTCOME: ("08007", "40003"),
+    Cause.TOO_MANY_CONNECTIONS: ("53300",),
+    Cause.SHARED_SESSION: ("26000", "42P05"),  # a prepared statement is missing, or exists already
     # Connection, rolled back, out of resources, cancelled or timed out, system error.
     Cause.OUTAGE: ("08", "40", "53", "57", "58"),
 }
@@ -27,14 +29,26 @@ _STATES = {
 _PERMANENT_CLASSES = ("0A", "10", "20", "21", "22", "23", "34", "3D", "3F", "42", "44", "P0")
 # Reports an outdated prepared statement, under the generic SQLSTATE 0A000.
 _CHANGED_PLAN = "RevalidateCachedQuery"
+# A deferred trigger can refuse a commit with any code but these: connection errors, which drivers
+# and poolers also make up, completion unknown, a terminated session, and system or internal errors.
+_INCONCLUSIVE = ("08", "40003", "57P", "58", "XX")
+# libpq gives no SQLSTATE for a failed connect. The last message is PgBouncer's.
+_TOO_MANY_CONNECTIONS = re.compile(
+    r"too many (connections for|clients already)|connection slots are reserved"
+    r"|no more connections allowed"
+)
 
 
 def causes_of(error: DBAPIError) -> Cause:
-    """Classify an error that has a SQLSTATE."""
+    """Classify an error that has a SQLSTATE, or that of a refused connection."""
     code = server_code(error)
-    if not isinstance(code, str):
-        return Cause.UNKNOWN
     causes = Cause.UNKNOWN
+    if error.statement is None and _TOO_MANY_CONNECTIONS.search(str(error.orig)):
+        causes |= Cause.TOO_MANY_CONNECTIONS
+    if not isinstance(code, str):
+        return causes
+    if not code.startswith(_INCONCLUSIVE):
+        causes |= Cause.REFUSED_COMMIT
     for cause, states in _STATES.items():
         if code.startswith(states):
             causes |= cause

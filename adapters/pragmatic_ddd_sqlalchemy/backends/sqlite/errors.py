@@ -4,10 +4,11 @@ from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 
+_IO_ERROR = 10
 _PRIMARY_CODES = {
     5: Cause.DATABASE_LOCKED,
     8: Cause.READ_ONLY,
-    10: Cause.STORAGE_FAILURE,  # I/O error
+    _IO_ERROR: Cause.STORAGE_FAILURE,
     13: Cause.STORAGE_FAILURE,  # disk full
 }
 
@@ -16,4 +17,7 @@ def causes_of(error: DBAPIError) -> Cause:
     """Classify an error by its primary code, which is the lowest byte of the extended one."""
     if "no such table: " in str(error.orig):  # it has only the generic code
         return Cause.MISSING_TABLE
-    return _PRIMARY_CODES.get(getattr(error.orig, "sqlite_errorcode", 0) & 0xFF, Cause.UNKNOWN)
+    code = getattr(error.orig, "sqlite_errorcode", 0) & 0xFF
+    causes = _PRIMARY_CODES.get(code, Cause.UNKNOWN)
+    # No response can be lost, but a commit may be in the file although syncing it has failed.
+    return causes if code in (0, _IO_ERROR) else causes | Cause.REFUSED_COMMIT

@@ -13,6 +13,7 @@ from typing import cast
 
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IFileLock, WriteAttemptedError
 
 # With WAL, only writers are in the way, and waiting for them blocks no other connection.
@@ -30,11 +31,11 @@ class SqliteFileLock(IFileLock):
             if not _SELECT.match(statement):
                 raise WriteAttemptedError
 
-        sa.event.listen(connection, "before_cursor_execute", check)
+        add_listener(connection, "before_cursor_execute", check)
         try:
             yield
         finally:
-            sa.event.remove(connection, "before_cursor_execute", check)
+            remove_listener(connection, "before_cursor_execute", check)
 
     def lock_if_free(self, connection: sa.Connection) -> None:
         run = connection.exec_driver_sql

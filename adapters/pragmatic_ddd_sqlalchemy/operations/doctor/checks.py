@@ -330,7 +330,8 @@ class DatabaseChecks:
     def _isolation(self) -> list[Problem]:
         pool = StorePool(self.writer or self.store.engine, is_separate=True)
         with contextlib.closing(pool):
-            return self._run_on(pool, _connected(server_checks.isolation_problems))
+            checks = server_checks.isolation_problems, server_checks.pooler_problems
+            return [found for check in checks for found in self._run_on(pool, _connected(check))]
 
     def _transactions(self) -> list[Problem]:
         # The fix for a long transaction is to end its session, which is unsafe for these commits.

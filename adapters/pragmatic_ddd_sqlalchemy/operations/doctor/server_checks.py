@@ -11,7 +11,9 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IServerChecks, q
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
-from pragmatic_ddd_sqlalchemy.errors import is_denied, is_read_only
+from pragmatic_ddd_sqlalchemy.connections.timeouts import is_behind_pooler
+from pragmatic_ddd_sqlalchemy.errors import POOLER_ADVICE, is_denied, is_read_only
+from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import Note
 from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
 from pragmatic_ddd_sqlalchemy.row_security import hidden_rows
 from pragmatic_ddd_sqlalchemy.sql import schema_of
@@ -98,6 +100,16 @@ def isolation_problems(connection: sa.Connection) -> Iterator[Problem]:
         )
     else:
         yield from backend_of(connection.dialect).doctor.isolation_problems(connection)
+
+
+def pooler_problems(connection: sa.Connection) -> Iterator[Problem]:
+    """Find prepared statements behind a pooler. Only a note, because its settings are hidden."""
+    server = backend_of(connection.dialect).doctor.server
+    if server and server.names_prepared_statements(connection) and is_behind_pooler(connection):
+        yield Note(
+            "the driver uses named prepared statements through a pooler, which may lose them",
+            POOLER_ADVICE,
+        )
 
 
 def waiting_commits(connection: sa.Connection) -> Iterator[Problem]:

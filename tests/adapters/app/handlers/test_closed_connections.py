@@ -83,6 +83,39 @@ def test_a_handler_runs_once_and_keeps_its_pending_work(new_engine, database, fi
 
 
 @on_servers
+@pytest.mark.parametrize("set_up", ["begin listener", "isolation level", "Connector/Python"])
+def test_a_connection_that_fails_before_the_first_statement_is_replaced(
+    new_engine, database, set_up, caplog
+):
+    url = database.url
+    if set_up != "begin listener" and database.dialect.name != "mysql":
+        pytest.skip("only MySQL's drivers query the server for this")
+    if set_up == "Connector/Python":
+        pytest.importorskip("mysql.connector")
+        url = url.set(drivername="mysql+mysqlconnector")
+    pooled = engine = new_engine(url, **ONE_CONNECTION)
+    if set_up == "begin listener":
+        sa.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("SELECT 1"))
+    elif set_up == "isolation level":
+        engine = pooled.execution_options(isolation_level="READ COMMITTED")
+    app = an_app(engine)
+    calls = []
+
+    @app.subscriber("mail")
+    def mail(event: Step, session: orm.Session):
+        calls.append(event)
+        if len(calls) == 1:
+            close_on_server(pooled.connect(), database)
+        session.add(Note(label=event.label))
+
+    with app:
+        publish(app, "a1")
+        eventually(lambda: states(database) == [("DONE", 0)])
+    assert (len(calls), notes(database)) == (1, ["a1"])
+    assert [entry for entry in caplog.records if not entry.name.startswith("sqlalchemy")] == []
+
+
+@on_servers
 def test_an_async_handler_runs_once(database):
     name = database.dialect.name
     url = database.url.set(drivername=f"{name}+{ASYNC_DRIVERS[name]}")

@@ -8,16 +8,18 @@ import sqlalchemy as sa
 from sqlalchemy.exc import InvalidRequestError
 
 
-def add_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
+def add_listener(
+    connection: sa.Connection, name: str, listener: Callable[..., object], *, retval: bool = False
+) -> None:
     """Like ``event.listen``, but works on connections of an ``execution_options()`` engine."""
     try:
-        sa.event.listen(connection, name, listener)
+        sa.event.listen(connection, name, listener, retval=retval)
     except InvalidRequestError:
         with _flat_dispatch(connection, name):
-            sa.event.listen(connection, name, listener)
+            sa.event.listen(connection, name, listener, retval=retval)
 
 
-def remove_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
+def remove_listener(connection: sa.Connection, name: str, listener: Callable[..., object]) -> None:
     """Undo ``add_listener``."""
     try:
         sa.event.remove(connection, name, listener)
