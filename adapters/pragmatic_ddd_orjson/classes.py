@@ -137,7 +137,7 @@ def fields_of(annotation: Annotation) -> list[_Field]:
     hints = type_hints(owner)
     arguments = type_arguments(annotation)
     made = {raw.name: _field(raw, hints, arguments) for raw in _raw_fields(owner)}
-    fields = list(attrs.fields(attrs.make_class("Fields", made, init=False)))
+    fields = list(attrs.fields(attrs.make_class("Fields", made, init=False, repr=False, eq=False)))
     _check_constructor(owner, fields)
     return fields
 

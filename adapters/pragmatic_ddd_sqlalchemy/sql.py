@@ -5,6 +5,7 @@ doubles SQLAlchemy's overhead, and these statements do not need it. Engine event
 still apply. This module applies ``schema_translate_map`` itself.
 """
 
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
@@ -119,11 +120,21 @@ class Sql:
 def render(text: str, names: Mapping[str, str | sa.Table]) -> Sql:
     """Replace placeholders, such as ``{outbox}``, with names and SQL fragments."""
     table = None
+    replacements = []
     for placeholder, name in names.items():
-        if isinstance(name, sa.Table):  # its schema depends on the connection
+        if isinstance(name, str):
+            replacements.append((placeholder, name))
+        else:  # the table's schema depends on the connection
             table = name
-        text = text.replace("{" + placeholder + "}", name if isinstance(name, str) else TABLE)
-    return Sql(text, table)
+            replacements.append((placeholder, TABLE))
+    return Sql(_replaced(text, tuple(replacements)), table)
+
+
+@functools.lru_cache(maxsize=1024)
+def _replaced(text: str, replacements: tuple[tuple[str, str], ...]) -> str:
+    for placeholder, replacement in replacements:
+        text = text.replace("{" + placeholder + "}", replacement)
+    return text
 
 
 def as_dicts(result: "sa.CursorResult[*tuple[Any, ...]]") -> list[dict[str, Any]]:

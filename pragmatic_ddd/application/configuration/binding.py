@@ -3,6 +3,7 @@
 import contextlib
 import datetime as dt
 import difflib
+import functools
 import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
@@ -397,5 +398,6 @@ def _intended_key(
     return None
 
 
+@functools.lru_cache(maxsize=4096)
 def _normalized(name: str) -> str:
     return re.sub(r"[\W_]+", "_", name).strip("_").upper()
