@@ -32,13 +32,18 @@ def is_flask_test_or_command() -> bool:
     return web is not None and (web.testing or not sys.modules["flask"].has_request_context())
 
 
+def flask_engines() -> list[sa.Engine]:
+    """Return the engines of the current Flask app, if there is one."""
+    return list(getattr(_current_extension(), "engines", {}).values())
+
+
 def let_flask_app_own_outbox(engine: sa.Engine) -> object:
     """Keep an engine of the current app from keeping that app alive. Keep the result.
 
     Flask-SQLAlchemy holds an engine until its app is freed. The engine's outbox leads to the
     middleware, which usually refers to that app, so neither would ever be freed.
     """
-    if engine not in getattr(_current_extension(), "engines", {}).values():
+    if engine not in flask_engines():
         return None
     holder = hold_outbox_elsewhere(engine)
     _current_app().extensions.setdefault(_HOLDERS, {})[engine] = holder

@@ -24,7 +24,7 @@ from pragmatic_ddd.ports import (
     OutboxMode,
     PublishPath,
 )
-from pragmatic_ddd_app.flask_host import let_flask_app_own_outbox
+from pragmatic_ddd_app.flask_host import flask_engines, let_flask_app_own_outbox
 from pragmatic_ddd_app.wiring import cdc
 from pragmatic_ddd_app.wiring.arguments import (
     check_metadata,
@@ -51,6 +51,7 @@ from pragmatic_ddd_sqlalchemy import (
 )
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 if TYPE_CHECKING:
@@ -114,6 +115,8 @@ class Wiring:
         self.session_factories = Sessions(engine, sessions, self.outbox)
         self.sessions: Callable[[], Session | AsyncSession] = self.session_factories.new
         self._outbox_holder = let_flask_app_own_outbox(self.engine)
+        for bind in flask_engines():
+            watch_errors(bind.dialect)  # adding its listener later could fail other threads
         for target in (self.sync_sessions, engine):
             self.outbox.attach(target)
 

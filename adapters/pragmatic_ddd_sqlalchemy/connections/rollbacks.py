@@ -37,7 +37,7 @@ class _ErrorTracker:
     in_doubt: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
 
     def note(self, context: ExceptionContext) -> None:
-        connection = context.connection if context.dialect in self.dialects else None
+        connection = context.connection
         transaction = None if connection is None else connection.get_transaction()
         if connection is None or transaction is None or connection.invalidated:
             return
@@ -52,17 +52,14 @@ class _ErrorTracker:
 
 @functools.cache
 def _tracker() -> _ErrorTracker:
-    tracker = _ErrorTracker()
-    # On the class, because a session may use another engine at any time, and adding a listener
-    # fails the threads that are running the others.
-    sa.event.listen(sa.Dialect, "handle_error", tracker.note)
-    return tracker
+    return _ErrorTracker()
 
 
 def watch_errors(dialect: sa.Dialect) -> None:
     """Start tracking errors in an engine's transactions, without altering them. Idempotent."""
     tracker = _tracker()
     if dialect not in tracker.dialects:
+        sa.event.listen(dialect, "handle_error", tracker.note)
         tracker.dialects.add(dialect)
 
 

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.session import hooks
 from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.failures import watch_async_sessions
@@ -96,6 +97,8 @@ def attach_to(target: Any, attachment: Attachment) -> sa.Engine | None:  # noqa:
             "sessions must be a sessionmaker (plain, scoped or async), your own session subclass "
             f"or an engine, got {safe_repr(target)}"
         )
+    for other in (factory.kw.get("binds") or {}).values():
+        watch_errors(other.dialect)  # adding its listener at the first use could fail other threads
     bind = factory.kw.get("bind")
     engine = getattr(bind, "sync_engine", bind)
     return engine if isinstance(engine, sa.Engine) else None

@@ -97,8 +97,10 @@ def remove(key: int, work: IUnitOfWork):
     work.remove(work.get(Order, key))
 
 
-def declare(engine, handled):
-    scoped = orm.scoped_session(orm.sessionmaker(engine))
+def declare(engine, other_engine, handled):
+    scoped = orm.scoped_session(
+        orm.sessionmaker(engine, binds={sa.Table("other", sa.MetaData()): other_engine})
+    )
     router = Router()
     tasks = Router(middleware=[SessionScope(scoped), select_tenant])
 
@@ -131,7 +133,7 @@ def run_workload(url):
     engine = sa.create_engine(url)
     other_engine = sa.create_engine("sqlite://")
     handled = set()
-    app = declare(engine, handled)
+    app = declare(engine, other_engine, handled)
     orm.configure_mappers()
     shared = {id(found): found for found in gc.get_objects() if issubclass(type(found), _SHARED)}
     listen = sa.event.listen

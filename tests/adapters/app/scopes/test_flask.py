@@ -13,6 +13,7 @@ from pragmatic_ddd_app import Application, Job, Router, SessionScope, enqueue
 from pragmatic_ddd_app.session_arguments import outbox_of, sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from tests.waiting import eventually
 
 
 class SendMail(Job, name="flask.send-mail"):
@@ -118,9 +119,12 @@ def test_an_unused_app_is_freed_also_after_it_has_run(shop):
 
     unused = run_app()
     shop.create_app("latest")  # db.session keeps the latest outbox, for other engines
-    gc.collect()
 
-    assert unused() is None
+    def is_freed():
+        gc.collect()
+        return unused() is None
+
+    eventually(is_freed)  # a thread that is ending may still refer to it
 
 
 def test_the_engine_of_the_latest_app_keeps_its_outbox(shop):
