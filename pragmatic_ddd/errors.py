@@ -287,7 +287,7 @@ class ConcurrencyError(UnitOfWorkError):
 class VersionMismatchError(ConcurrencyError):
     """The caller's change is based on another version of the aggregate than the stored one.
 
-    A retry cannot succeed. The caller must read the aggregate again, and decide anew.
+    A retry cannot succeed. The caller must read the aggregate again, and resubmit the change.
 
     Attributes:
         aggregate_name: Stable name of the aggregate's class.

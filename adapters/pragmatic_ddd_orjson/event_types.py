@@ -13,7 +13,7 @@ import attrs
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import check_synchronous
-from pragmatic_ddd.domain.events import is_family, with_named_subclasses
+from pragmatic_ddd.domain.events import is_unnamed_base, with_named_subclasses
 from pragmatic_ddd.errors import EventSerializationError, EventTypeError, UnknownEventTypeError
 from pragmatic_ddd_orjson.converter import ValueCodecs
 from pragmatic_ddd_orjson.hooks import ConversionError
@@ -70,7 +70,7 @@ class EventTypeRegistry:
     def register(self, *event_types: type[DomainEvent]) -> None:
         """Register classes under their names and aliases.
 
-        Registering a class again has no effect. A base class without a name stands for its named
+        Registering a class again has no effect. A base class without a name includes its named
         subclasses.
 
         Raises:
@@ -185,7 +185,7 @@ class EventTypeRegistry:
     def _check(self, event_type: type[DomainEvent]) -> None:
         if not event_type.event_type:
             fix = "list your own classes, or a base class of your own"
-            if is_family(event_type):
+            if is_unnamed_base(event_type):
                 fix = 'declare it with name="...", or import its named subclasses first'
             raise EventTypeError(f"{event_type.__qualname__} has no name: {fix}")
         try:

@@ -182,7 +182,7 @@ def is_unconfirmed_commit(error: BaseException | None) -> bool:
     return response.connection_invalidated or not is_refused
 
 
-def is_lost_race(error: BaseException | None) -> bool:
+def is_retryable_conflict(error: BaseException | None) -> bool:
     """Return whether an error is a conflict that a retry with reloaded aggregates can resolve."""
     return isinstance(error, ConcurrencyError) and not isinstance(error, VersionMismatchError)
 

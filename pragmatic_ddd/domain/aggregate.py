@@ -271,7 +271,7 @@ class AggregateRoot(Entity):
         """Require the version that a client has seen, as from an edit form or ``If-Match``.
 
         It compares with the version that the command has loaded, so its own changes do not count.
-        The commit then detects any later change by another transaction.
+        If the command changes the aggregate, its commit also detects a later, concurrent change.
 
         Raises:
             TypeError: ``version`` is not an integer, or the class is mapped without a version.

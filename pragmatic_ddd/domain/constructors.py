@@ -48,6 +48,8 @@ def define_entity(cls: type, *, init: bool | None) -> None:
     try:
         attrs.define(slots=False, eq=False, kw_only=True, field_transformer=_adapt, **options)(cls)
     except SyntaxError as error:  # attrs strips the underscore from the constructor's argument
+        if "duplicate argument" not in error.msg:
+            raise
         raise TypeError(
             f"{cls.__qualname__} has two fields whose names differ only by a leading underscore, "
             f"such as _id and the inherited id: keep only the public one ({error.msg})"

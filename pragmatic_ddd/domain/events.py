@@ -158,9 +158,10 @@ class DomainEvent(_EventBase):
 
     def __attrs_pre_init__(self, *_: object, **__: object) -> None:
         if not self.event_type:
+            bases = [base.__name__ for base in type(self).__bases__]
             raise TypeError(
                 f"{type(self).__qualname__} has no name, so it cannot be instantiated: "
-                f'declare it as class {type(self).__name__}(DomainEvent, name="...")'
+                f'declare it as class {type(self).__name__}({", ".join(bases)}, name="...")'
             )
 
     def placed_at(self, version: int, index: int) -> Self:
@@ -187,13 +188,13 @@ def with_named_subclasses(listed: Iterable[type[DomainEvent]]) -> list[type[Doma
     by_name = {event.event_type: event for event in listed}
     found: list[type[DomainEvent]] = []
     for event in listed:
-        named = list(_named_subclasses(event)) if is_family(event) else []
+        named = list(_named_subclasses(event)) if is_unnamed_base(event) else []
         found += [by_name.get(subclass.event_type, subclass) for subclass in named] or [event]
     return list(dict.fromkeys(found))
 
 
-def is_family(event_class: type[DomainEvent]) -> bool:
-    """Return whether a class is the user's own base class, which stands for its subclasses."""
+def is_unnamed_base(event_class: type[DomainEvent]) -> bool:
+    """Return whether a class is the user's own base class, which includes its subclasses."""
     return not event_class.event_type and not event_class.__module__.startswith("pragmatic_ddd.")
 
 

@@ -26,10 +26,12 @@ def warn_of_hidden_members(cls: type, base: type) -> None:
 
 
 def _fields_of(owner: type) -> list[str]:
-    """Return the annotated names, and the plain values, such as ``sa.Column(...)``."""
-    values = [
+    """Return the annotated names and plain values, such as ``sa.Column(...)``, but no overrides."""
+    members = vars(owner)
+    annotations = annotations_of(owner)
+    return [
         name
-        for name, value in vars(owner).items()
-        if not (callable(value) or hasattr(type(value), "__get__"))
+        for name in dict.fromkeys([*annotations, *members])
+        if "ClassVar" not in str(annotations.get(name))
+        and not (callable(members.get(name)) or hasattr(type(members.get(name)), "__get__"))
     ]
-    return list(dict.fromkeys([*annotations_of(owner), *values]))

@@ -8,12 +8,15 @@ import functools
 import logging
 from types import MemberDescriptorType
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from pragmatic_ddd.domain.model import InstanceDefault
 
 _logger = logging.getLogger(__name__)
 
 _INTERNAL_PREFIXES = ("__", "_sa_", "_AssociationProxy_")
+
+_mapping_fixes: "WeakKeyDictionary[type, dict[str, str]]" = WeakKeyDictionary()
 
 
 class UnmappedField(NamedTuple):
@@ -97,9 +100,8 @@ def mangled(owner: type, name: str) -> str:
     return f"_{owner.__name__.lstrip('_')}{name}" if is_private else name
 
 
-@functools.lru_cache(maxsize=1000)
-def _fixes_of_mapping(_owner: type) -> dict[str, str]:
-    return {}
+def _fixes_of_mapping(owner: type) -> dict[str, str]:
+    return _mapping_fixes.setdefault(owner, {})
 
 
 @functools.lru_cache(maxsize=1000)

@@ -16,7 +16,7 @@ from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, takes_arguments
-from pragmatic_ddd.domain.events import is_family
+from pragmatic_ddd.domain.events import is_unnamed_base
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery, ISubscriberRegistry
 from pragmatic_ddd.ports.inbox import IGapPolicy, IInbox
@@ -240,16 +240,18 @@ def unlisted_event_advice(event: type[DomainEvent]) -> str:
     if event.event_type:
         advice = f"add {event.__qualname__} to Application(events=[...])"
         ancestors = [base for base in event.__mro__ if issubclass(base, DomainEvent)]
-        if family := next(filter(is_family, ancestors), None):
+        if family := next(filter(is_unnamed_base, ancestors), None):
             return (
-                f"{advice}, or add its base class {family.__qualname__}, which brings the "
+                f"{advice}, or add its base class {family.__qualname__}, which includes the "
                 "subclasses that are imported when the application is created"
             )
         return f"{advice}, or give your events a base class without a name, and add only that"
     if event in (DomainEvent, Job):
         return f"add the subclasses of {event.__qualname__} to Application(events=[...])"
     if event.__subclasses__():
-        return f"add {event.__qualname__} to Application(events=[...]), which brings its subclasses"
+        return (
+            f"add {event.__qualname__} to Application(events=[...]), which includes its subclasses"
+        )
     bases = ", ".join(base.__name__ for base in event.__bases__)
     declaration = f'class {event.__name__}({bases}, name="...")'
     return f"{event.__qualname__} has no name: declare it as {declaration}"

@@ -24,7 +24,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.errors import (
     conflicts_translated,
     is_aborted_by_peer,
-    is_lost_race,
+    is_retryable_conflict,
     translate_error,
     unwrapped_translated,
 )
@@ -135,7 +135,7 @@ def _is_safe_to_retry(error: Exception, work: SqlAlchemyUnitOfWork) -> bool:
     is_committed = cast("OutboxSession", work.session).outbox_work.committed is not None
     if is_committed or isinstance(error, CommitOutcomeUnknownError):
         return False
-    return is_lost_race(error) or is_aborted_by_peer(error.__cause__)
+    return is_retryable_conflict(error) or is_aborted_by_peer(error.__cause__)
 
 
 def _aggregates_in(holder: object) -> Iterator[AggregateRoot]:

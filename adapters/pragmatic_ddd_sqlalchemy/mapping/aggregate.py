@@ -11,6 +11,7 @@ from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot, Entity
 from pragmatic_ddd.domain.constructors import watch_subclasses
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
+from pragmatic_ddd_sqlalchemy.mapping.assigned_types import assigned_type
 from pragmatic_ddd_sqlalchemy.mapping.child_fields import (
     POSITION_COLUMN,
     ChildField,
@@ -22,9 +23,9 @@ from pragmatic_ddd_sqlalchemy.mapping.child_fields import (
 from pragmatic_ddd_sqlalchemy.mapping.child_lists import POSITION_ATTRIBUTE, NumberedChildList
 from pragmatic_ddd_sqlalchemy.mapping.columns import ColumnAssignment
 from pragmatic_ddd_sqlalchemy.mapping.defaults import Defaults
-from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
+from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type, is_annotated
 from pragmatic_ddd_sqlalchemy.mapping.loaded_types import watch_rounding, watch_time_zones
-from pragmatic_ddd_sqlalchemy.mapping.value_objects import value_attribute
+from pragmatic_ddd_sqlalchemy.mapping.value_objects import alias_attribute, value_attribute
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import (
     installed_attributes,
     unmapped_attributes,
@@ -82,7 +83,7 @@ def map_aggregate(
             raise TypeError(f"children has {name} and its base class: {_NO_SUBCLASSES}")
         raise TypeError(
             f"children has {name}, but no field of {root.__name__} or its children holds it: "
-            f"annotate one in the class body as list[{name}] or as {name} | None"
+            f"annotate one as list[{name}] or as {name} | None"
         )
     plan.apply(orm.registry(metadata=table.metadata))
     _check_version_field(root)
@@ -108,19 +109,21 @@ class _Plan:
         self.columns[cls] = columns
         required = _required_attributes(cls)
         for name in required:
-            annotation = field_type(cls, name, self.tables)
-            if any(issubclass(named, Entity) for named in annotation.classes()):
-                self._add_child(cls, name, annotation)
-            else:
-                columns.add_field(name, annotation)
-        # Released programs have mapped these without a column, so that only causes a warning.
-        constructed = unmapped_attributes(cls).difference(required)
-        for name in sorted(constructed, key=lambda name: (name.startswith("_"), name)):
-            fix = columns.add_constructed(name)
-            if fix is not None and name not in installed_attributes(cls):
-                self.unstored[UnmappedField(cls, name)] = fix
+            if is_annotated(cls, name):
+                self._add_field(cls, name, field_type(cls, name, self.tables))
         if cls is not self.root and self.child_fields[cls].list_class is NumberedChildList:
-            columns.attributes[POSITION_ATTRIBUTE] = table.c[POSITION_COLUMN]
+            order = f"the order of {self.child_fields[cls]}"
+            columns.reserve(POSITION_ATTRIBUTE, table.c[POSITION_COLUMN], order)
+        names = [name for name in unmapped_attributes(cls) if not is_annotated(cls, name)]
+        assigned = {name: assigned_type(cls, name, self.tables) for name in names}
+
+        def precedence(name: str) -> tuple[bool, bool, bool, str]:
+            """A private or single attribute may only be a cache of a public one, or of a list."""
+            is_list = assigned[name].outer_class is list
+            return not is_list, name not in required, name.startswith("_"), name
+
+        for name in sorted(assigned, key=precedence):
+            self._add_assigned(cls, name, assigned[name], is_required=name in required)
         columns.add_other_columns()
 
     def apply(self, registry: orm.registry) -> None:
@@ -129,8 +132,9 @@ class _Plan:
             for child, field in self.child_fields.items():
                 if field.parent is cls:
                     properties[field.name] = field.relationship(child, self.tables[child])
-            properties |= {key: orm.synonym(name) for key, name in columns.synonyms.items()}
-            defaults = Defaults.of(cls, [*properties, *columns.values])
+            defaults = Defaults.of(cls, [*properties, *columns.values, *columns.aliases])
+            for name, mapped_name in columns.aliases.items():
+                setattr(cls, name, alias_attribute(name, mapped_name))
             for name, layout in columns.values.items():
                 setattr(cls, name, value_attribute(name, layout))
             registry.map_imperatively(
@@ -139,6 +143,7 @@ class _Plan:
                 properties=properties,
                 version_id_col=columns.table.c.version if cls is self.root else None,
                 eager_defaults=True,  # an async session could not load them later
+                confirm_deleted_rows=cls is self.root,  # its version detects a concurrent deletion
             )
             watch_subclasses(cls)
             defaults.listen(cls)
@@ -149,6 +154,36 @@ class _Plan:
             field.listen()
         for attribute, fix in self.unstored.items():
             attribute.warn_with(fix)
+
+    def _add_field(self, cls: type, name: str, annotation: FieldType) -> None:
+        if any(issubclass(named, Entity) for named in annotation.classes()):
+            self._add_child(cls, name, annotation)
+        else:
+            self.columns[cls].add_field(name, annotation)
+
+    def _add_assigned(
+        self, cls: type, name: str, annotation: FieldType, *, is_required: bool
+    ) -> None:
+        """Add an attribute without an annotation. What 0.6.0 has accepted causes only a warning."""
+        columns = self.columns[cls]
+        if name in columns.attributes:  # it is a column of a value object
+            return
+        class_count = len(self.columns)
+        try:
+            self._add_field(cls, name, annotation)
+        except TypeError as error:
+            problem, _, fix = str(error).partition(": ")
+            if len(self.columns) > class_count:  # the error is about a field of its child
+                raise
+            if columns.has_free_column(name):
+                columns.add_field(name, FieldType(object))
+                warn_once(problem, fix)
+            elif is_required:
+                raise
+            elif name not in installed_attributes(cls):
+                self.unstored[UnmappedField(cls, name)] = _fix_for_unstored(name, problem, fix)
+        if not is_required:
+            columns.keep_public_name(name)
 
     def _add_child(self, parent: type, name: str, annotation: FieldType) -> None:
         path = f"{parent.__name__}.{name}"
@@ -166,8 +201,7 @@ class _Plan:
         check_foreign_key(path, self.tables[parent], table)
         list_class = None
         if annotation.kind is not child:
-            attributes = [*_required_attributes(child), *unmapped_attributes(child)]
-            list_class = list_class_for(path, attributes, table)
+            list_class = list_class_for(path, _required_attributes(child), table)
         self.child_fields[child] = ChildField(parent, name, list_class)
         self.add_entity(child)
 
@@ -177,6 +211,15 @@ def _required_attributes(cls: type) -> list[str]:
     fields = [name for name in attrs.fields_dict(cls) if is_unmapped(cls, name)]
     assigned = unmapped_attributes(cls, with_constructors=False)
     return [*fields, *sorted(assigned.difference(fields))]
+
+
+def _fix_for_unstored(name: str, problem: str, fix: str) -> str:
+    if not problem.endswith("would not be stored"):
+        fix = f"{problem}, so {fix}"
+    return (
+        f"{fix.partition('; if it need not be stored')[0]}; if it need not be stored, declare "
+        f'__transient__ = ("{name}",), and give it a default in the class body'
+    )
 
 
 def _check_version_field(root: type) -> None:

@@ -18,7 +18,7 @@ from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType
 
 POSITION_COLUMN = "position"
 
-_OR_BY_HAND = "or use SQLAlchemy's map_imperatively"
+_ALTERNATIVE = "or use SQLAlchemy's map_imperatively"
 
 
 @attrs.frozen
@@ -71,19 +71,19 @@ def child_class_of(
     if is_single and child in ancestors:
         raise TypeError(
             f"{path} refers to its parent {child.__name__}, but a child cannot have a reference to "
-            f"its parent: remove the field, {_OR_BY_HAND}"
+            f"its parent: remove the field, {_ALTERNATIVE}"
         )
     if issubclass(child, AggregateRoot):
         raise TypeError(f"{path} holds the aggregate root {child.__name__}: store only its id")
     if child is parent or child in ancestors:
         raise TypeError(
             f"{path} makes a tree of {child.__name__}, but a child cannot contain its own class: "
-            f"keep one flat list, in which each child has the id of its parent, {_OR_BY_HAND}"
+            f"keep one flat list, in which each child has the id of its parent, {_ALTERNATIVE}"
         )
     if others:
         raise TypeError(
             f"{path} holds {child.__name__} and {others[0].__name__}, but a field can hold only "
-            f"one class of children: give each class its own field, {_OR_BY_HAND}"
+            f"one class of children: give each class its own field, {_ALTERNATIVE}"
         )
     is_list = annotation.outer_class is list and typing.get_args(annotation.kind) == (child,)
     if not is_single and (not is_list or annotation.is_optional):

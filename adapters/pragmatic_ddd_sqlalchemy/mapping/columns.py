@@ -25,46 +25,45 @@ class ColumnAssignment:
     Attributes:
         attributes: The column of each mapped attribute.
         values: The fields that are value objects with a column for each of their own fields.
-        synonyms: For a column's key, the private attribute that has taken the column.
+        aliases: For a private attribute, the mapped attribute that stores it.
     """
 
     entity_class: type
     table: sa.Table
     attributes: dict[str, sa.Column[Any]] = attrs.field(factory=dict)
     values: dict[str, ValueLayout] = attrs.field(factory=dict)
-    synonyms: dict[str, str] = attrs.field(factory=dict)
+    aliases: dict[str, str] = attrs.field(factory=dict)
     _users: dict[str, str] = attrs.field(factory=dict)  # the field that has taken each column
 
     def add_field(self, name: str, annotation: FieldType) -> None:
-        """Find the column or columns of a field."""
+        """Find the column or columns of a field. After an error, it has taken none."""
         path = f"{self.entity_class.__name__}.{name}"
         _check_value_classes(path, annotation, seen=set())
         key = self._key_for(name)
         if self._is_split(key, annotation):
-            self.values[name] = self._layout(path, key, annotation)
+            trial = attrs.evolve(self, attributes=dict(self.attributes), users=dict(self._users))
+            self.values[name] = trial._layout(path, key, annotation)  # noqa: SLF001
+            self.attributes = trial.attributes
+            self._users = trial._users  # noqa: SLF001
         else:
             self.attributes[name] = self._take(path, key, annotation)
 
-    def add_constructed(self, name: str) -> str | None:
-        """Give its column to an attribute that only constructors assign, or else return the fix."""
+    def has_free_column(self, name: str) -> bool:
+        """Return whether an attribute has one column, which no field uses."""
         key = self._key_for(name)
-        if name in self.attributes:  # it is a column of a value object
-            return None
-        transient = f'if it need not be stored, declare __transient__ = ("{name}",)'
-        if key not in self.table.c:
-            return (
-                f"add the column {self.table.name}.{key}, or, for children or a value object with "
-                f"several columns, annotate it in the class body; {transient}"
-            )
-        if key in self._users:
-            return (
-                f"{self._users[key]} has taken the column {self.table.name}.{key}, so use that "
-                f"field, or rename this attribute and add its column; {transient}"
-            )
-        self.add_field(name, FieldType(object))
-        if key != name and self._is_free(key):  # released programs use the column by that name
-            self.synonyms[key] = name
-        return None
+        return key in self.table.c and key not in self._users
+
+    def keep_public_name(self, name: str) -> None:
+        """Map the column of ``_name`` under its key, which released programs use in statements."""
+        column = self.attributes.get(name)
+        if column is not None and column.key != name and self._is_free(column.key):
+            self.attributes[column.key] = self.attributes.pop(name)
+            self.aliases[name] = column.key
+
+    def reserve(self, name: str, column: sa.Column[Any], user: str) -> None:
+        """Map a column that the library fills."""
+        self.attributes[name] = column
+        self._users[column.key] = user
 
     def add_other_columns(self) -> None:
         """Map the columns without a field, such as foreign keys and audit columns."""

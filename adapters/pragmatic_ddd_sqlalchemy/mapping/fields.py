@@ -29,7 +29,8 @@ class FieldType:
     def __str__(self) -> str:
         """Return it as the user would write it, without the names of modules."""
         text = self.kind.__name__ if isinstance(self.kind, type) else str(self.kind)
-        return re.sub(r"\w[\w.<>]*\.(?=\w)", "", text)
+        # The first alternative keeps the strings of a Literal.
+        return re.sub(r"""('[^']*'|"[^"]*")|\w[\w.<>]*\.(?=\w)""", r"\1", text)
 
     @property
     def outer_class(self) -> Any:  # noqa: ANN401  # a class, or a form such as Union
@@ -53,14 +54,24 @@ class FieldType:
 def field_type(cls: type, name: str, known: Iterable[type] = ()) -> FieldType:
     """Evaluate one annotation, in which the ``known`` classes need not be imported."""
     owner = next((base for base in cls.__mro__ if name in annotations_of(base)), None)
-    if owner is None:
-        return FieldType(object)
+    return (
+        FieldType(object) if owner is None else evaluated(owner, annotations_of(owner)[name], known)
+    )
+
+
+def is_annotated(cls: type, name: str) -> bool:
+    """Return whether the body of a class or of a base annotates an attribute."""
+    return any(name in annotations_of(owner) for owner in cls.__mro__)
+
+
+def evaluated(owner: type, annotation: object, known: Iterable[type]) -> FieldType:
+    """Evaluate an annotation in the module of a class."""
     # A class, because Final is valid only there.
-    holder = type("Holder", (), {"__annotations__": {name: annotations_of(owner)[name]}})
+    holder = type("Holder", (), {"__annotations__": {"field": annotation}})
     module_names = getattr(sys.modules.get(owner.__module__), "__dict__", {})
     known_names = {known_class.__name__: known_class for known_class in known}
     try:
-        kind = _unwrapped(typing.get_type_hints(holder, module_names, known_names)[name])
+        kind = _unwrapped(typing.get_type_hints(holder, module_names, known_names)["field"])
     except (NameError, AttributeError, TypeError) as error:
         return FieldType(object, error=str(error))
     if typing.get_origin(kind) in (types.UnionType, typing.Union):

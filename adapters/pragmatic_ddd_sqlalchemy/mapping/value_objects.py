@@ -84,6 +84,19 @@ def value_attribute(name: str, layout: ValueLayout) -> hybrid_property[Any]:
     return hybrid_property(read, write).comparator(compare)
 
 
+def alias_attribute(name: str, mapped_name: str) -> hybrid_property[Any]:
+    """Return a second name for a mapped attribute. A synonym fails on a class's default value."""
+
+    def read(entity: object) -> object:
+        return getattr(entity, mapped_name)
+
+    def write(entity: object, value: object) -> None:
+        setattr(entity, mapped_name, value)
+
+    read.__name__ = name
+    return hybrid_property(read, write)
+
+
 class _ValueComparator(Comparator[Any]):
     """Lets a query compare a whole value."""
 

@@ -8,8 +8,9 @@ from sqlalchemy.orm import CompositeProperty, Mapper
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
-# The annotation may be a string. Brackets exclude a None inside another type, as in Range[None].
-_OPTIONAL = re.compile(r"([\w.]*Mapped\[)?[^\[\]]*(\bOptional\[|\bNone\b|\bUnion\[[^\[]*\bNone)")
+_MAPPED = re.compile(r"[\w.]*Mapped\[(.*)\]")
+_ARGUMENTS = re.compile(r"(?<!Optional)(?<!Union)\[[^\[\]]*\]")  # as in Range[int | None]
+_OPTIONAL = re.compile(r"\b(Optional|None)\b")
 
 
 def warn_of_optional_composites(mapper: Mapper[Any]) -> None:
@@ -33,7 +34,8 @@ def warn_of_optional_composites(mapper: Mapper[Any]) -> None:
 def _is_optional(cls: type, name: str) -> bool:
     annotations = [annotations_of(owner).get(name) for owner in cls.__mro__]
     annotation = next((found for found in annotations if found is not None), "")
-    return _OPTIONAL.match(str(annotation)) is not None
+    text = _MAPPED.sub(r"\1", str(annotation))  # it may be a string that cannot be evaluated
+    return _OPTIONAL.search(_ARGUMENTS.sub("", text)) is not None
 
 
 def _is_never_none(composite: CompositeProperty[Any]) -> bool:

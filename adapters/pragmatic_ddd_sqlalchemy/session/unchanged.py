@@ -5,7 +5,7 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.session.children import loaded_parts
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking import WAS_ONLY_READ, OutboxSession
 from pragmatic_ddd_sqlalchemy.session.versioning import version_key
 
 
@@ -16,10 +16,12 @@ def detach_unchanged(session: OutboxSession) -> None:
         return
     session.outbox_work.mutations.before_discarding()  # flags the changes made in place
     if not (stack.has_flushed or stack.pins or session.new or session.dirty or session.deleted):
+        for root in _roots(session):
+            instance_state(root).info[WAS_ONLY_READ] = True
         session.expunge_all()
         return
     changed = _changed_objects(session, stack)
-    for root in [loaded for loaded in session if isinstance(loaded, AggregateRoot)]:
+    for root in _roots(session):
         state = instance_state(root)
         if stack.has_flushed and version_key(state.mapper) is None:
             continue  # nothing has recorded whether a flush wrote its children
@@ -27,9 +29,14 @@ def detach_unchanged(session: OutboxSession) -> None:
         cascaded = [part for _, _, part, _ in state.mapper.cascade_iterator("expunge", state)]
         parts = [*loaded_parts(state), *cascaded]
         if changed.isdisjoint(parts):
+            state.info[WAS_ONLY_READ] = True
             for part in parts:
                 if part.persistent:
                     session.expunge(part.obj())
+
+
+def _roots(session: OutboxSession) -> list[AggregateRoot]:
+    return [instance for instance in session if isinstance(instance, AggregateRoot)]
 
 
 def _changed_objects(session: OutboxSession, stack: FrameStack) -> set[State]:
@@ -38,7 +45,7 @@ def _changed_objects(session: OutboxSession, stack: FrameStack) -> set[State]:
     changed.update(map(instance_state, [*session.new, *session.dirty, *session.deleted]))
     for frame in stack.frames:
         changed.update(frame.writes, frame.changed_roots)
-        for identity in frame.unloaded_parents:
+        for identity in (*frame.unloaded_parents, *frame.loaded_versions):
             parent: object = session.identity_map.get(identity)
             if parent is not None:  # it was loaded after the flush
                 changed.add(instance_state(parent))

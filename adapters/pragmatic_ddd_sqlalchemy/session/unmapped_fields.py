@@ -29,6 +29,8 @@ from pragmatic_ddd_sqlalchemy.session.children import (
     root_mappers,
 )
 
+Method = ast.FunctionDef | ast.AsyncFunctionDef
+
 _LIBRARIES = frozenset(
     {
         "flask_sqlalchemy",
@@ -74,7 +76,7 @@ def unmapped_aggregate_fields(metadata: sa.MetaData) -> list[UnmappedField]:
 
 
 def warn_of_unmapped_fields(metadata: sa.MetaData) -> None:
-    """Log the result of ``unmapped_aggregate_fields``, except for what ``map_aggregate`` has."""
+    """Log the result of ``unmapped_aggregate_fields``, unless ``map_aggregate`` has logged it."""
     for field in unmapped_aggregate_fields(metadata):
         if not field.is_reported_by_mapping:
             field.warn()
@@ -124,7 +126,7 @@ def unmapped_attributes(
 ) -> set[str]:
     """Return what the user's code declares or assigns, and is neither mapped nor transient.
 
-    The constructors are an entity's ``__init__``, and any method as far as it creates an instance.
+    The constructors are an entity's ``__init__``, and the code that completes a new instance.
     """
     names: set[str] = set()
     rebuilt: set[str] = set()
@@ -132,8 +134,8 @@ def unmapped_attributes(
         if owner.__module__.partition(".")[0] in _LIBRARIES:
             continue
         names.update(_declared_fields(owner))
-        for method, is_bound in _methods(owner):
-            variables = set(_new_instances(cls, method)) if with_constructors else set()
+        for method, is_bound in methods_of(owner):
+            variables = set(new_instances(cls, method)) if with_constructors else set()
             is_constructor = method.name == "__init__" and issubclass(owner, Entity)
             if is_bound and (with_constructors or not is_constructor):
                 variables.add("self")
@@ -161,8 +163,10 @@ def _declared_fields(owner: type) -> Iterator[str]:
             yield name
 
 
-def _methods(owner: type) -> Iterator[tuple[ast.FunctionDef | ast.AsyncFunctionDef, bool]]:
-    """Yield the definition of each method, and whether it takes ``self``."""
+def methods_of(owner: type) -> Iterator[tuple[Method, bool]]:
+    """Yield the definition of each of the user's methods, and whether it takes ``self``."""
+    if owner.__module__.partition(".")[0] in _LIBRARIES:
+        return
     members = dict(vars(owner))
     if (constructor := custom_constructor(owner)) is not None:
         members["__init__"] = constructor
@@ -175,11 +179,11 @@ def _methods(owner: type) -> Iterator[tuple[ast.FunctionDef | ast.AsyncFunctionD
             function = member.__func__
         if inspect.isfunction(function):
             definition = _parse(function)
-            if isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef):
+            if isinstance(definition, Method):
                 yield definition, is_bound
 
 
-def _new_instances(cls: type, method: ast.AST) -> Iterator[str]:
+def new_instances(cls: type, method: ast.AST) -> Iterator[str]:
     """Yield the variables that get a new instance, as in ``order = cls(...)``."""
     classes = {"cls", "type(self)", "self.__class__", *(owner.__name__ for owner in cls.__mro__)}
     for node in ast.walk(method):
@@ -191,8 +195,20 @@ def _new_instances(cls: type, method: ast.AST) -> Iterator[str]:
                 called = ast.unparse(call.func)
                 if called.endswith(".__new__") and call.args:
                     called = ast.unparse(call.args[0])
-                if called in classes:
+                holder, _, name = called.rpartition(".")
+                if called in classes or (holder in classes and _is_factory(cls, name)):
                     yield variable
+
+
+def _is_factory(cls: type, name: str) -> bool:
+    """Return whether a member is a class method or a static method that may return an instance."""
+    member = inspect.getattr_static(cls, name, None)
+    definition = _parse(member.__func__) if isinstance(member, classmethod | staticmethod) else None
+    if not isinstance(definition, ast.FunctionDef):
+        return False
+    returned = "Self" if definition.returns is None else ast.unparse(definition.returns)
+    names = {"Self", *(owner.__name__ for owner in cls.__mro__[:-1])}
+    return returned.strip("'").rpartition(".")[2] in names
 
 
 @functools.lru_cache(maxsize=1000)

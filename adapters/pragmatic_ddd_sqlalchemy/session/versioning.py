@@ -231,7 +231,7 @@ def _after_update(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
         before = work.versions_to_update.pop(state, None)
         version = _loaded_version(mapper, state)
         _check_version_not_lower(aggregate, before, version)
-        if work.stack is not None:
+        if work.stack is not None and state.key is not None:
             work.stack.frames[-1].loaded_versions.setdefault(state.key, before)
         if version != before or (_has_no_counter(mapper) and _has_net_changes(aggregate)):
             work.written(state, _write(connection, version, aggregate))

@@ -176,7 +176,7 @@ def test_a_base_class_is_told_to_be_listed(new_app):
     class SendMail(MailJob, name="beginner.send-mail"):
         pass
 
-    with pytest.raises(SubscriptionError, match=r"MailJob to Application.*brings its subclasses"):
+    with pytest.raises(SubscriptionError, match=r"MailJob to Application.*includes its subclasses"):
         new_app(events=[OrderPaid], routers=[router_for(MailJob)], durable=True)
     new_app(events=[SendMail], routers=[router_for(MailJob)], durable=True)
 

@@ -69,7 +69,11 @@ class Decision:
         for (child, relationship), (former, owner) in moves.items():
             _remove(former, relationship, child.obj())
             place = "list" if relationship.uselist else "field"
-            steps = "remove it and then append it" if relationship.uselist else "set that to None"
+            steps = (
+                "remove it and then append it"
+                if relationship.uselist
+                else "set the first field to None"
+            )
             warn_once(
                 f"one {child.class_.__name__} has moved from {_path(former, relationship)} to "
                 f"{_path(owner, relationship)}, although it was still in the first {place}",

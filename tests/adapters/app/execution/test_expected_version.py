@@ -58,15 +58,17 @@ def test_the_commands_own_flushes_do_not_count(bank):
     def edit(version, work):
         for _ in range(2):
             with work.session.begin_nested():
-                work.get(Account, 1).balance += 1
+                work.get(Account, 1).balance += 2
+                work.session.flush()
+                work.get(Account, 1).balance -= 1
         work.session.expunge_all()
         work.get(Account, 1).expect_version(version)
         work.add(new := Account(id=3))
         work.session.flush()
         new.expect_version(0)
 
-    with pytest.raises(VersionMismatchError, match="has version 1, but version 3"):
-        bank.execute(edit, 3)
+    with pytest.raises(VersionMismatchError, match="has version 1, but version 5"):
+        bank.execute(edit, 5)
     bank.execute(edit, 1)
 
     assert bank.stored() == ([2, 0, 0], 0)

@@ -7,8 +7,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd.errors import AggregateNotFoundError
-from tests.adapters.app.execution.bank import Account, Entry, async_only, sync_only
+from pragmatic_ddd.errors import AggregateNotFoundError, ConcurrencyError
+from tests.adapters.app.execution.bank import Account, Entry, async_only, deposit, sync_only
 
 
 @pytest.fixture(autouse=True)
@@ -65,3 +65,40 @@ def test_a_changed_aggregate_does_not_show_what_was_rolled_back(bank, change, fl
     with pytest.raises(orm.exc.DetachedInstanceError):
         content(changed)
     assert bank.stored() == ([0, 0], 0)
+
+
+@sync_only
+@pytest.mark.parametrize("key", [1, 2])
+def test_it_expires_if_a_flush_has_written_it_before_it_was_loaded(bank, key):
+    with bank.app.unit_of_work() as work:
+        work.session.delete(work.session.get_one(Entry, 1))
+        work.get(Account, 2).balance = 5
+        work.session.flush()
+        work.session.expunge_all()
+        account = work.get(Account, key)
+
+    with pytest.raises(orm.exc.DetachedInstanceError):
+        _ = account.balance
+
+
+@sync_only
+def test_a_later_unit_of_work_reloads_it_unless_it_has_changed(bank):
+    with bank.app.unit_of_work() as work:
+        unchanged = work.get(Account, 1)
+        changed = work.get(Account, 2)
+        (entry,) = unchanged.entries
+    changed.deposit()
+    for key in (1, 2):
+        bank.execute(deposit, key)
+
+    with bank.app.unit_of_work() as work:
+        work.add(unchanged)
+        assert unchanged.entries[0] is entry
+        unchanged.deposit()
+        work.commit()
+    with bank.app.unit_of_work() as work:
+        work.add(changed)
+        with pytest.raises(ConcurrencyError):
+            work.commit()
+
+    assert bank.stored() == ([2, 1], 3)

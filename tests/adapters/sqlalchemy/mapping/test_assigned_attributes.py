@@ -1,12 +1,19 @@
 """Attributes without an annotation, which a constructor or a class method assigns."""
 
+import enum
+
 import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd import AggregateRoot, Entity
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_sqlalchemy import map_aggregate
+from pragmatic_ddd_sqlalchemy import EnumValueType, map_aggregate
 from tests.adapters.sqlalchemy.mapping.test_declarations import orders_with, round_trip, table
+from tests.adapters.sqlalchemy.mapping.tours import Contact
+
+
+class Status(enum.StrEnum):
+    OPEN = "open"
 
 
 def account_class():
@@ -18,11 +25,20 @@ def account_class():
 
         @classmethod
         def open(cls, owner):
-            account = cls(owner)
+            account = cls.blank(owner)
             account._branch = "north"
             other = sa.MetaData()
             other.unrelated = True
             return account.with_limit()
+
+        @classmethod
+        def blank(cls, owner):
+            return cls(owner)
+
+        def successor(self):
+            account = type(self)(self._owner)
+            account._former = self.id
+            return account
 
         def with_limit(self):
             self._limit = 7
@@ -43,7 +59,8 @@ def account_class():
 def accounts_without(*omitted):
     types = {"owner": sa.Text, "balance": sa.Integer, "branch": sa.Text, "limit": sa.Integer}
     accounts = orders_with(**{key: kind for key, kind in types.items() if key not in omitted})
-    accounts.append_column(sa.Column("origin", sa.Text))
+    for key in {"origin", "former"}.difference(omitted):
+        accounts.append_column(sa.Column(key, sa.Text))
     return accounts
 
 
@@ -59,7 +76,7 @@ def test_they_are_stored_in_their_columns(caplog):
     assert not caplog.text
 
 
-@pytest.mark.parametrize("key", ["owner", "branch"])
+@pytest.mark.parametrize("key", ["owner", "branch", "former"])
 def test_one_without_a_column_is_reported_once_with_a_fix_for_map_aggregate(key, caplog, tmp_path):
     account = account_class()
     accounts = accounts_without(key)
@@ -72,8 +89,8 @@ def test_one_without_a_column_is_reported_once_with_a_fix_for_map_aggregate(key,
 
     (warning,) = caplog.messages
     assert f"Account._{key} is not mapped" in warning
-    assert f"add the column orders.{key}," in warning
-    assert sum(f"add the column orders.{key}," in finding for finding in findings) == 1
+    assert f"add the column orders.{key};" in warning
+    assert sum(f"add the column orders.{key};" in finding for finding in findings) == 1
 
 
 def test_a_field_keeps_its_column(caplog):
@@ -87,10 +104,10 @@ def test_a_field_keeps_its_column(caplog):
     map_aggregate(Order, orders)
 
     assert round_trip(Order(), orders).note == "stored"
-    assert "Order.note has taken the column orders.note" in caplog.text
+    assert "Order.note and Order._note both need orders.note" in caplog.text
 
 
-def test_a_private_id_and_the_attributes_of_a_child_are_stored(caplog):
+def test_a_private_position_leaves_the_order_of_the_list_alone(caplog):
     class Step(Entity):
         def __init__(self, position):
             self._id = 10 - position
@@ -109,8 +126,9 @@ def test_a_private_id_and_the_attributes_of_a_child_are_stored(caplog):
 
     loaded = round_trip(Order(id=1, steps=[Step(5), Step(2)]), orders)
 
-    assert [(step.id, step._position) for step in loaded.steps] == [(8, 2), (5, 5)]
-    assert not caplog.text
+    assert [step.id for step in loaded.steps] == [5, 8]
+    (warning,) = caplog.messages
+    assert "the order of Order.steps and Step._position both need steps.position" in warning
 
 
 def test_an_assignment_outside_the_class_is_reported_if_it_leaves_a_column_empty(caplog):
@@ -128,3 +146,74 @@ def test_an_assignment_outside_the_class_is_reported_if_it_leaves_a_column_empty
     (warning,) = caplog.messages
     assert "Order._owner is not mapped" in warning
     assert "annotate it in the class body" in warning
+
+
+def test_a_column_keeps_its_public_name_for_statements_and_audit_methods():
+    class Order(AggregateRoot, name="mapping.order"):
+        _owner = "nobody"
+
+        def __init__(self):
+            self._owner = "Ann"
+            self._is_deleted = False
+            self._status = "open"
+
+        @property
+        def status(self):
+            return self._status.upper()
+
+    orders = orders_with(owner=sa.Text, is_deleted=sa.Boolean, status=sa.Text)
+    map_aggregate(Order, orders)
+    order = Order()
+    order.mark_deleted()
+
+    loaded = round_trip(order, orders)
+
+    assert (loaded._owner, loaded._is_deleted, loaded.status) == ("Ann", True, "OPEN")
+    assert {"owner", "is_deleted"} <= set(sa.inspect(Order).column_attrs.keys())
+
+
+def test_the_source_shows_children_and_value_objects(caplog):
+    class Step(Entity):
+        pass
+
+    class Order(AggregateRoot, name="mapping.order"):
+        __transient__ = ("_first",)
+
+        def __init__(self, contact: Contact):
+            self._contact = contact
+            self._current: Step | None = None
+            self._first = None
+            self._steps: list[Step] = [Step(id=1)]
+            self._status = Status.OPEN
+
+        def forget(self):
+            self._contact = None
+
+    orders = orders_with(status=EnumValueType(Status))
+    for key in ("contact_phone", "contact_email"):
+        orders.append_column(sa.Column(key, sa.Text))
+    steps = table("steps", orders.metadata, owner=sa.ForeignKey(orders.c.id))
+    map_aggregate(Order, orders, children={Step: steps})
+
+    loaded = round_trip(Order(Contact(phone="1")), orders)
+
+    assert (loaded._contact, loaded._steps) == (Contact(phone="1"), [Step(id=1)])
+    loaded.forget()
+    assert loaded.contact_phone is None
+    (warning,) = caplog.messages
+    assert "Order._steps and Order._current both hold Step" in warning
+
+
+def test_a_column_that_would_load_another_type_is_reported(caplog):
+    class Order(AggregateRoot, name="mapping.order"):
+        def __init__(self):
+            self._seats: dict[int, str] = {}
+            self._tags = set()
+
+        def open(self):
+            self.status = Status.OPEN
+
+    map_aggregate(Order, orders_with(seats=sa.JSON, tags=sa.JSON, status=sa.Text))
+
+    for fix in ("EnumValueType(Status)", "codec(dict[int, str])", "codec(set)"):
+        assert sum(fix in message for message in caplog.messages) == 1

@@ -96,6 +96,7 @@ def round_trip(order, orders):
         ({"total": Money}, {"total": sa.JSON}, "ValueObjectType(codec)"),
         ({"fees": list[Money]}, {"fees": sa.JSON}, "ValueCodecs().codec(list[Money])"),
         ({"fees": set[Money]}, {}, "ValueObjectType(ValueCodecs().codec(set[Money]))"),
+        ({"tags": set[typing.Literal["a.b"]]}, {"tags": sa.JSON}, "codec(set[Literal['a.b']])"),
         ({"tags": set[str]}, {"tags": sa.JSON}, "ValueObjectType(codec)"),
         ({"unit": Currency | None}, {"unit": sa.Text}, "EnumValueType(Currency)"),
         ({"unit": typing.NewType("Unit", Currency)}, {"unit": sa.Text}, "EnumValueType(Currency)"),

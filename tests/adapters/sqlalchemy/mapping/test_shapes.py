@@ -5,17 +5,19 @@ from __future__ import annotations
 import dataclasses
 import enum
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import attrs
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.orm.exc import DetachedInstanceError
 
 from pragmatic_ddd import AggregateRoot, DomainError, Entity, IUnitOfWork, invariant
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType, map_aggregate
-from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
+from tests.adapters.sqlalchemy.durable.service import on_every_database, on_postgresql, rows
 
 
 @dataclasses.dataclass(frozen=True)
@@ -168,3 +170,29 @@ def test_a_key_that_is_not_the_typed_id_is_rejected(key):
     assert codec.to_json({NORTH: 1}) == {str(NORTH.value): 1}
     with pytest.raises(ValueError, match="expected a BranchId"):
         codec.to_json({key: 1})
+
+
+def test_an_uncommitted_change_in_place_does_not_stay_readable(edit, new_engine):
+    app = Application.service("lending", new_engine(), metadata=metadata, roles=[])
+    with app.unit_of_work() as work:
+        patron = work.get(Patron, 1)
+        patron.roles.append(Role.READER)
+
+    with pytest.raises(DetachedInstanceError):
+        _ = patron.roles
+
+
+@on_postgresql
+@pytest.mark.filterwarnings("error")
+def test_two_commands_can_replace_the_same_child(edit):
+    numbers = []
+
+    def replace(patron):
+        numbers.append(patron.card.number)
+        if numbers == [1]:  # a thread, because a command in this one would join
+            with ThreadPoolExecutor() as rival:
+                rival.submit(edit, lambda other: setattr(other, "card", Card(number=2))).result()
+        patron.card = Card(number=3)
+
+    assert edit(replace).card.number == 3
+    assert numbers == [1, 2]
