@@ -107,7 +107,8 @@ def declared_signature(cls: type[Any]) -> inspect.Signature:
 
 def watch_subclasses(mapped_class: type) -> None:
     """Let the subclasses of a class that was just mapped explain why they cannot be created."""
-    for subclass in mapped_class.__subclasses__():
+    subclasses: list[type] = mapped_class.__subclasses__()
+    for subclass in subclasses:
         if _CONSTRUCTOR in vars(subclass) and _is_unmapped_subclass(subclass):
             type.__setattr__(subclass, "__init__", _CompletedOnUse(vars(subclass)[_CONSTRUCTOR]))
             watch_subclasses(subclass)
