@@ -133,17 +133,18 @@ class ShrinkingPool:
         return self._slots.acquire(timeout=self._timeout)
 
     def _take_copy(self) -> _EngineCopy:
-        started = time.monotonic()
-        self._call_times.append(started)
+        self._call_times.append(time.monotonic())
+        waited_seconds = 0.0
         while True:
             with self._lock:
-                if not self._should_wait_for_first(time.monotonic() - started):
+                if not self._should_wait_for_first(waited_seconds):
                     copy = self._free_copy() or self._add_copy()
                     copy.borrowers += 1
                     copy.borrowed_at = time.monotonic()
                     copy.replace_expiring()
                     return copy
             sleep(_TURN_CHECK_SECONDS)
+            waited_seconds += _TURN_CHECK_SECONDS
 
     def _should_wait_for_first(self, waited_seconds: float) -> bool:
         if not self._copies or self._free_copy() is self._copies[0]:
