@@ -77,8 +77,9 @@ class ColumnValueError(InfrastructureError, DontWrapMixin):
 
 def also_matching(kind: type[ErrorT], message: str, original: Exception) -> ErrorT:
     """Return an error of this kind that ``except`` clauses for the original error catch as well."""
+    bases: tuple[type, type] = kind, type(original)
     try:
-        combined = _combined(kind, type(original))
+        combined = _combined(*bases)
         result = combined.__new__(combined)  # the constructors differ
         vars(result).update(vars(original))
         result.args = (message,)
