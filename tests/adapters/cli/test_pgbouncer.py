@@ -118,7 +118,7 @@ def test_durable_subscribers_leave_no_state_in_the_pooled_sessions(direct, poole
     assert column(engine, "SHOW enable_seqscan") == ["on"]
 
 
-@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.parametrize("driver", ["psycopg", pytest.param("asyncpg", marks=pytest.mark.slow)])
 def test_doctor_names_the_remedy_for_prepared_statements(direct, pooled_url, driver):
     def notes(url, **connect_args):
         create = create_async_engine if driver == "asyncpg" else sa.create_engine

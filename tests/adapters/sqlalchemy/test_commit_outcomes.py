@@ -84,7 +84,7 @@ def in_session(shop, engine, work):
     "transaction",
     [
         in_unit_of_work,
-        in_store,
+        pytest.param(in_store, marks=pytest.mark.slow),
         pytest.param(in_handler, marks=pytest.mark.slow),
         pytest.param(in_operations, marks=pytest.mark.slow),
         pytest.param(in_session, marks=pytest.mark.slow),
@@ -177,10 +177,11 @@ def test_a_cancellation_during_the_commit_stays_a_cancellation(shop, gate):
                 gate.cut()
 
         engine = create_async_engine(through(gate, shop), poolclass=sa.NullPool, **TIMEOUT)
-        await sa.util.greenlet_spawn(scenario, engine.sync_engine)
+        with pytest.raises(asyncio.CancelledError) as raised:
+            await sa.util.greenlet_spawn(scenario, engine.sync_engine)
+        return raised.type
 
-    with pytest.raises(asyncio.CancelledError):
-        asyncio.run(main())
+    assert asyncio.run(main()) is asyncio.CancelledError
 
 
 @on_postgresql
