@@ -40,6 +40,7 @@ class Deletions:
         session: The session.
         stack: The state of its transaction.
         explicit: What the program has deleted itself. A stale list does not keep it.
+        deleted_again: The deleted children that a list has received, and that it has then deleted.
         added_again: What it has added again since the last flush.
         orphans: What the running flush deletes for lack of a parent. As in SQLAlchemy, it is not
             in ``Session.deleted``.
@@ -51,6 +52,7 @@ class Deletions:
     session: Session
     stack: FrameStack
     explicit: set[State] = attrs.field(factory=set)
+    deleted_again: set[State] = attrs.field(factory=set)
     added_again: dict[State, object] = attrs.field(factory=dict)
     orphans: dict[State, object] = attrs.field(factory=dict)
     postponed: dict[Link, object] = attrs.field(factory=dict)
@@ -63,7 +65,10 @@ class Deletions:
 
     def note_explicit(self, instance: object) -> None:
         """Record a call of ``Session.delete``."""
-        self.explicit.add(instance_state(instance))
+        state = instance_state(instance)
+        self.explicit.add(state)
+        if state.deleted and any(state.parents.values()):
+            self.deleted_again.add(state)
         self._note_cascade(instance)
 
     def delete_orphan(self, child: object) -> dict[State, object]:
@@ -166,6 +171,7 @@ class Deletions:
             state: found for state, found in self._followers.items() if state.deleted
         }
         self.added_again.clear()
+        self.deleted_again.clear()
         self.postponed.clear()
         self.restoring.clear()
 

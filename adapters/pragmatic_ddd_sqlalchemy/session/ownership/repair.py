@@ -174,7 +174,7 @@ class Repair:
             if is_candidate and instance_state(rival) is _last_parent(child, relationship):
                 claim.receive(rival)
         self.deletions.postponed.pop(link, None)
-        if child.deleted and is_added:
+        if child.deleted and is_added and child not in self.deletions.deleted_again:
             self.deletions.explicit.discard(child)  # this list is newer than the deletion
 
     def _claim(self, child: State, relationship: Relationship) -> Claim:

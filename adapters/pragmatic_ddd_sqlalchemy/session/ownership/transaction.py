@@ -143,6 +143,7 @@ class Ownership:
             for child in list(self.deletions.postponed.values())[postponed_count:]:
                 attributes.flag_dirty(child)
             self._flush_once(flush)
+        self.deletions.deleted_again.clear()
 
     def repair(self) -> list[object]:
         """Repair the changes that a flush is about to write, and return the moved children."""

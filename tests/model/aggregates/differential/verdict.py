@@ -5,6 +5,7 @@ import json
 
 from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from sqlalchemy.orm import InstanceState
+from sqlalchemy.orm.exc import DetachedInstanceError
 
 from pragmatic_ddd.errors import ConcurrencyError, PragmaticError
 from tests.model.aggregates.differential.plain import Decision, children_of
@@ -103,9 +104,9 @@ def _error_faults(command):
 
 
 def _is_deep_copy_rejected(error):
-    """SQLAlchemy itself rejects a second object for a row, and cannot copy some cycles of state."""
+    """SQLAlchemy itself rejects a second object for a row, and cannot copy or load some state."""
     is_cycle = isinstance(error, AttributeError) and isinstance(error.obj, InstanceState)
-    return is_cycle or isinstance(error, InvalidRequestError)
+    return is_cycle or isinstance(error, InvalidRequestError | DetachedInstanceError)
 
 
 def _difference(expected_orders, actual_orders, style):

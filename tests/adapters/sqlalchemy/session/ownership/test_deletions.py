@@ -45,6 +45,20 @@ def test_a_child_that_a_query_has_deleted_comes_back_with_all_its_rows(any_shop,
     assert any_shop.select(Line.id, Line.notes)[0] == ("cup", ["moved"])
 
 
+@pytest.mark.parametrize("is_listed_last", [False, True])
+def test_the_later_of_a_return_and_a_deletion_applies(any_shop, is_listed_last):
+    with any_shop.app.unit_of_work() as work:
+        order = work.get(Order, "a")
+        line = order.lines.pop(0)
+        assert count_lines(work.session) == 2
+        steps = [order.lines.append, work.session.delete]
+        for step in reversed(steps) if is_listed_last else steps:
+            step(line)
+        work.commit()
+
+    assert ("cup" in any_shop.owners()) is is_listed_last
+
+
 def test_a_child_can_come_back_again_after_a_savepoint_was_rolled_back(any_shop):
     parts = any_shop.parts()
 
