@@ -14,10 +14,17 @@ from sqlalchemy.util import ThreadLocalRegistry
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
-from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd.errors import InboxUnavailableError, UnitOfWorkError
 from pragmatic_ddd_app.session_arguments import sync_session_of
+from pragmatic_ddd_app.wiring.sessions import Sessions
+from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
-from pragmatic_ddd_sqlalchemy.errors import translated, unconfirmed_commit_reported
+from pragmatic_ddd_sqlalchemy.errors import (
+    is_too_many_connections,
+    translated,
+    unconfirmed_commit_reported,
+)
 from pragmatic_ddd_sqlalchemy.session.commit_checks import check_before_commit
 from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER
 
@@ -62,14 +69,24 @@ class _Attempt:
     scoped: ScopedSession
     call: HandlerCall | None = attrs.Factory(current_call.get)
     connections: dict[sa.Engine, sa.Connection] = attrs.Factory(dict)
+    listeners: contextlib.ExitStack = attrs.Factory(contextlib.ExitStack)
 
     def watch(self, connection: sa.Connection) -> None:
         self.connections[connection.engine] = connection
         watch_errors(connection.dialect)
         transaction = connection.get_transaction()
-        if self.call is not None and transaction is not None:
-            # Not before the flush, which may wait for a lock until the retry has committed.
-            check_before_commit(transaction, self.call.check)
+        call = self.call
+        if call is None or transaction is None:
+            return
+        # Not before the flush, which may wait for a lock until the retry has committed.
+        check_before_commit(transaction, call.check)
+        if is_autocommit(connection):  # each statement is a commit
+
+            def check(*_: object) -> None:
+                call.check()
+
+            add_listener(connection, "before_cursor_execute", check)
+            self.listeners.callback(remove_listener, connection, "before_cursor_execute", check)
 
 
 @functools.cache
@@ -106,6 +123,7 @@ def installed(scoped: ScopedSession, session: Session | AsyncSession) -> Iterato
         yield attempt
     finally:
         _current.set(outer_attempt)
+        attempt.listeners.close()
         last = current_session(scoped)
         registry.clear()
         if previous is not None:
@@ -115,10 +133,13 @@ def installed(scoped: ScopedSession, session: Session | AsyncSession) -> Iterato
 
 
 @contextlib.contextmanager
-def new_scoped_session(scoped: ScopedSession) -> Iterator[Session | AsyncSession]:
+def new_scoped_session(
+    scoped: ScopedSession, sessions: Sessions
+) -> Iterator[Session | AsyncSession]:
     """Install a new session, and commit it unless the block fails. If async, use a greenlet."""
-    session = scoped.session_factory()
-    with sync_session_of(session), installed(scoped, session) as attempt:
+    factory = scoped.session_factory
+    session = sessions.new() if factory is sessions.default else factory()
+    with sync_session_of(session), installed(scoped, session) as attempt, _refusal_as_outage():
         yield session
         if attempt.call is not None:
             attempt.call.check()  # a flush could wait for the locks of the next attempt
@@ -131,6 +152,20 @@ def new_scoped_session(scoped: ScopedSession) -> Iterator[Session | AsyncSession
         if last is not None and (last.autobegin or last.in_transaction()):
             with unconfirmed_commit_reported():
                 last.commit()
+
+
+@contextlib.contextmanager
+def _refusal_as_outage() -> Iterator[None]:
+    """Use no attempt if the server has no free connection, as when the pool has none."""
+    try:
+        yield
+    except Exception as error:
+        if not is_too_many_connections(error):
+            raise
+        raise InboxUnavailableError(
+            "the database has no free connection: raise its limit, lower the concurrency, or take "
+            "the session as a parameter, which waits for one"
+        ) from error
 
 
 @contextlib.contextmanager

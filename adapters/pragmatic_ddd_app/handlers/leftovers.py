@@ -10,6 +10,7 @@ import functools
 import logging
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from typing import Any
 
 import attrs
 import sqlalchemy as sa
@@ -88,7 +89,7 @@ class Leftovers:
         finally:
             _current.reset(token)
             attempt.close()
-            # A command's caller may commit it, and Flask closes the one that it has given.
+            # A command's caller may commit it, and Flask closes its own session.
             if self.scoped is not None and self.kind == "subscriber":
                 for used in (attempt.scoped_session, self.scoped_session()):
                     if used is not None and used is not callers and used.in_transaction():
@@ -141,8 +142,23 @@ class _Transaction:
         def note(_connection: object, _cursor: object, statement: str, *_: object) -> None:
             self.has_written = self.has_written or WRITES.match(statement) is not None
 
-        add_listener(connection, "after_cursor_execute", note)
-        self.listeners.callback(remove_listener, connection, "after_cursor_execute", note)
+        before_savepoints: list[bool] = []
+
+        def end_savepoint(*_: object) -> bool:
+            return before_savepoints.pop() if before_savepoints else False  # or it began earlier
+
+        def roll_back_savepoint(*_: object) -> None:
+            self.has_written = end_savepoint()
+
+        listeners: dict[str, Callable[..., Any]] = {
+            "after_cursor_execute": note,
+            "savepoint": lambda *_: before_savepoints.append(self.has_written),
+            "release_savepoint": end_savepoint,
+            "rollback_savepoint": roll_back_savepoint,
+        }
+        for name, listener in listeners.items():
+            add_listener(connection, name, listener)
+            self.listeners.callback(remove_listener, connection, name, listener)
 
 
 @attrs.define(eq=False)

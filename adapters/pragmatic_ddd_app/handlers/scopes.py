@@ -48,11 +48,13 @@ class Scopes:
         scoped: The session that a ``SessionScope`` manages.
         layers: The middleware that takes the session, outermost first.
         container: The user's container, if the handler takes a service from it.
+        sessions: The application's sessions.
     """
 
     scoped: ScopedSession | None = None
     layers: Sequence[Callable[..., Manager]] = ()
     container: HostContainer | None = None
+    sessions: Sessions | None = None
 
     @classmethod
     def of(
@@ -60,6 +62,7 @@ class Scopes:
         subscription: Subscription,
         middleware: Sequence[Middleware],
         container: HostContainer | None,
+        sessions: Sessions,
     ) -> Self:
         """Select the scopes that apply to a handler, or raise ``SubscriptionError``."""
         managed = {layer.scoped for layer in middleware if isinstance(layer, SessionScope)}
@@ -73,7 +76,7 @@ class Scopes:
         layers = cast("list[Callable[..., Manager]]", list(filter(takes_session, middleware)))
         if not any(parameter.is_users_service for parameter in subscription.parameters):
             container = None
-        return cls(next(iter(managed), None), layers, container)
+        return cls(next(iter(managed), None), layers, container, sessions)
 
     @property
     def is_empty(self) -> bool:
@@ -131,7 +134,9 @@ class Scopes:
                 stack.enter_context(schemas.watching())  # it must include SessionScope's commit
             has_real_commits = session is None
             if self.scoped is not None and session is None:
-                session = stack.enter_context(new_scoped_session(self.scoped))
+                session = stack.enter_context(
+                    new_scoped_session(self.scoped, cast("Sessions", self.sessions))
+                )
             elif self.scoped is not None and session is not None:
                 stack.enter_context(installed(self.scoped, session))
             if enters_layers:

@@ -59,7 +59,9 @@ class _EngineFirst:
             # An override, such as Flask-SQLAlchemy's, may need an application context.
             with contextlib.suppress(Exception):
                 engine = session.get_bind(clause=self._write).engine
-                return _attachment_of(engine) or self.fallback
+                if (attachment := _attachment_of(engine)) is not None:
+                    cast("OutboxSession", session).outbox_engine = engine
+                    return attachment
         return self.fallback
 
 

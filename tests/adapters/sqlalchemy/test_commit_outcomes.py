@@ -142,7 +142,7 @@ def test_a_serialization_failure_at_the_commit_stays_a_conflict(shop):
 
 
 @pytest.mark.parametrize("event", ["before_commit", "commit", "after_commit"])
-def test_a_listeners_error_is_an_unknown_outcome_only_after_the_commit(tmp_path, event):
+def test_a_listeners_own_error_is_raised_unchanged(tmp_path, event):
     failure = ConnectionResetError("of an HTTP client")
 
     def do_commit(_):  # named like the dialect's method
@@ -156,9 +156,8 @@ def test_a_listeners_error_is_an_unknown_outcome_only_after_the_commit(tmp_path,
             with pytest.raises(ConnectionResetError) as raised:
                 work.commit()
 
-        is_stored = event == "after_commit"
-        assert (raised.value is failure) is not is_stored
-        assert isinstance(raised.value, CommitOutcomeUnknownError) is is_stored
+        assert raised.value is failure
+        assert ("was committed" in str(vars(failure))) is (event == "after_commit")
 
 
 @on_postgresql

@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd_app import Retry, SessionScope
 from pragmatic_ddd_sqlalchemy.connections import shortages
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import is_too_many_connections
@@ -158,3 +159,20 @@ def test_a_refused_handler_waits_instead_of_running_again(database, limited, new
         eventually(lambda: states(database) == [("DONE", 0)])
 
     assert (len(calls), notes(database)) == (1, ["a1"])
+
+
+@on_postgresql
+def test_a_refused_scoped_session_uses_no_attempt(database, limited, new_engine, caplog):
+    url = limited(0)
+    scoped = orm.scoped_session(orm.sessionmaker(new_engine(url)))
+    worker = an_app(new_engine(), POLLING, middleware=[SessionScope(scoped)])
+
+    @worker.subscriber("mail", retry=Retry(attempts=1))
+    def mail(event: Step):
+        scoped.add(Note(label=event.label))
+
+    with worker:
+        publish(worker, "a1")
+        eventually(lambda: "no free connection" in caplog.text)
+        set_limit(database, url, 1)
+        eventually(lambda: notes(database) == ["a1"])

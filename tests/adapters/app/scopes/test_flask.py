@@ -94,6 +94,12 @@ def test_an_applications_own_sessions_keep_its_outbox_on_a_shared_engine(shop):
         assert outbox_of(sync_session_of(shop.db.session)) is later.outbox
         assert outbox_of(app.session()) is app.outbox
         assert app.execute(find_outbox, None) is app.outbox
+    found = []
+    shop.handle = lambda: found.append(outbox_of(sync_session_of(shop.db.session)))
+    with OutboxTester(app) as tester:
+        later.outbox.attach(app.engine)
+        tester.deliver(SendMail())
+    assert found == [app.outbox]
 
 
 def test_a_factory_keeps_its_outbox_if_it_is_bound_or_the_engine_has_none(shop):
@@ -104,8 +110,12 @@ def test_a_factory_keeps_its_outbox_if_it_is_bound_or_the_engine_has_none(shop):
 
     assert outbox_of(factory(bind=sa.create_engine("sqlite://"))) is first.outbox
     assert outbox_of(factory(bind=second.engine)) is second.outbox
-    factory.configure(bind=second.engine)
-    assert outbox_of(factory()) is first.outbox
+    for bound in (
+        {"bind": second.engine},
+        {"bind": None, "binds": {first.store.table: second.engine}},
+    ):
+        factory.configure(**bound)
+        assert outbox_of(factory()) is first.outbox
 
 
 def test_an_unused_app_is_freed_also_after_it_has_run(shop):
@@ -152,7 +162,7 @@ def test_a_handlers_uncommitted_writes_are_stored_or_reported(shop, sessions, sc
 
 @pytest.mark.parametrize("sessions", [False, True])
 @pytest.mark.parametrize("has_begun", [False, True])
-@pytest.mark.parametrize("step", ["reads", "adds", "flushes", "commits"])
+@pytest.mark.parametrize("step", ["reads", "adds", "flushes", "commits", "undoes"])
 def test_a_commands_uncommitted_writes_are_reported_and_kept(
     shop, sessions, has_begun, step, caplog
 ):
@@ -161,8 +171,12 @@ def test_a_commands_uncommitted_writes_are_reported_and_kept(
 
     def add_note(_: None):
         shop.note_class.query.count()
+        savepoint = session.begin_nested() if step == "undoes" else None
         if step != "reads":
             session.add(shop.note_class())
+        if savepoint is not None:
+            session.flush()
+            savepoint.rollback()
         if step == "flushes":
             session.flush()
         if step == "commits":
@@ -173,7 +187,7 @@ def test_a_commands_uncommitted_writes_are_reported_and_kept(
             shop.note_class.query.count()
         app_of(web).execute(add_note, None)
         session.commit()
-        assert shop.note_class.query.count() == (step != "reads")
+        assert shop.note_class.query.count() == (step not in ("reads", "undoes"))
 
     is_reported = step in ("adds", "flushes")
     assert ["in place of db.session" in text for text in caplog.messages] == [True] * is_reported
@@ -196,3 +210,16 @@ def test_only_a_real_request_expects_a_running_application(
         shop.enqueue_mail()
 
     assert ("the application is not running" in caplog.text) is warns
+
+
+def test_a_command_is_not_blamed_for_the_changes_of_its_request(shop, caplog):
+    web = shop.create_app("first")
+
+    def do_nothing(_: None):
+        pass
+
+    with web.test_request_context():
+        shop.db.session.add(shop.note_class())
+        app_of(web).execute(do_nothing, None)
+
+    assert not caplog.text

@@ -153,6 +153,29 @@ def test_a_handler_commits_nothing_after_its_timeout(host, late):
 
 
 @sync_only
+def test_a_timeout_stops_autocommit_writes_but_not_the_handlers_own_session(host):
+    has_ended = threading.Event()
+
+    @host.router.subscriber("slow", timeout=dt.timedelta(milliseconds=50), retry=Retry(attempts=1))
+    def write(job: Write):
+        host.session.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
+        eventually(lambda: current_call.get().interruption)
+        try:
+            host.session.execute(sa.insert(Note).values(text="late"))
+        except ClaimLostError:
+            with host.app.session() as session, session.begin():
+                session.add(Note(text="timed out"))
+        finally:
+            has_ended.set()
+
+    with host.create(middleware=[SessionScope(host.scoped)]):
+        host.store()
+        assert has_ended.wait(60)
+
+    assert host.notes() == ["timed out"]
+
+
+@sync_only
 def test_a_commit_whose_flush_outlasts_the_timeout_stores_nothing(host):
     errors = queue.Queue()
 
