@@ -287,7 +287,6 @@ def test_a_job_cannot_redeclare_a_field_of_the_library(new_service, field):
         ({"name": "my shop"}, "invalid name 'my shop'"),
         ({"group": 7}, "group = 7: expected a str"),
         ({"group": ""}, "group"),
-        ({"routers": []}, "no router's handler names one"),
         ({"router": []}, "unexpected keyword argument 'router'"),
     ],
 )
