@@ -16,7 +16,6 @@ from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd.errors import InboxUnavailableError, UnitOfWorkError
 from pragmatic_ddd_app.session_arguments import sync_session_of
-from pragmatic_ddd_app.wiring.sessions import Sessions
 from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
@@ -134,11 +133,9 @@ def installed(scoped: ScopedSession, session: Session | AsyncSession) -> Iterato
 
 @contextlib.contextmanager
 def new_scoped_session(
-    scoped: ScopedSession, sessions: Sessions
+    scoped: ScopedSession, session: Session | AsyncSession
 ) -> Iterator[Session | AsyncSession]:
     """Install a new session, and commit it unless the block fails. If async, use a greenlet."""
-    factory = scoped.session_factory
-    session = sessions.new() if factory is sessions.default else factory()
     with sync_session_of(session), installed(scoped, session) as attempt, _refusal_as_outage():
         yield session
         if attempt.call is not None:

@@ -32,7 +32,7 @@ from pragmatic_ddd_app.session_scope import (
     is_thread_local,
     new_scoped_session,
 )
-from pragmatic_ddd_app.wiring.sessions import Sessions
+from pragmatic_ddd_app.wiring.sessions import SessionFactory, Sessions
 from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import (
     SelectedSchemas,
@@ -135,7 +135,7 @@ class Scopes:
             has_real_commits = session is None
             if self.scoped is not None and session is None:
                 session = stack.enter_context(
-                    new_scoped_session(self.scoped, cast("Sessions", self.sessions))
+                    new_scoped_session(self.scoped, self._new_session(self.scoped))
                 )
             elif self.scoped is not None and session is not None:
                 stack.enter_context(installed(self.scoped, session))
@@ -152,6 +152,13 @@ class Scopes:
                 get_service = self.container.enter(stack, context, session, run)
             with noting_leftovers():
                 yield get_service
+
+    def _new_session(self, scoped: ScopedSession) -> Session | AsyncSession:
+        """Return a session of the scope's factory, with this application's outbox if it has one."""
+        factory: SessionFactory = scoped.session_factory
+        if self.sessions is not None and factory is self.sessions.default:
+            factory = self.sessions.new
+        return factory()
 
     @contextlib.contextmanager
     def _inside_layers(self, session: Session) -> Iterator[None]:
