@@ -1,5 +1,6 @@
 """``pragmatic-ddd topics``: the topics and consumer groups of an application."""
 
+import enum
 import os
 from typing import Annotated
 
@@ -20,6 +21,13 @@ from pragmatic_ddd_cli.terminal import (
 )
 
 cli = typer.Typer(help="Create the topics and consumer groups of an application.")
+
+
+class StartFrom(enum.StrEnum):
+    """The choices of ``--from``."""
+
+    NOW = "now"
+    START = "start"
 
 
 @cli.command()
@@ -45,6 +53,13 @@ def create(
             "--broker-name", metavar="NAME", help="A RocketMQ broker for new topics. Repeatable."
         ),
     ] = None,
+    start_from: Annotated[
+        StartFrom | None,
+        typer.Option(
+            "--from",
+            help="Where a new RocketMQ group begins in a topic. It never moves a position.",
+        ),
+    ] = None,
     dry_run: options.DryRun = False,
     app: options.App = None,
     as_json: options.Json = False,
@@ -53,7 +68,11 @@ def create(
     if not all(one.strip() for one in broker_names or ()):
         raise CommandError("--broker-name must not be blank", USAGE_ERROR)
     results = required_application(app, "topics create").create_topics(
-        queues=queues, replication=replication, broker_names=broker_names or (), dry_run=dry_run
+        queues=queues,
+        replication=replication,
+        broker_names=broker_names or (),
+        start_from=None if start_from is None else start_from.value,
+        dry_run=dry_run,
     )
     is_ok = all(one.status is not SetupStatus.FAILED for one in results)
     if as_json:

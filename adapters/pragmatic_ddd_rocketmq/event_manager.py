@@ -69,6 +69,7 @@ from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck, delay_findings
 from pragmatic_ddd_rocketmq_remoting.events import PROPERTIES
 from pragmatic_ddd_rocketmq_remoting.lag import consumer_lag
+from pragmatic_ddd_rocketmq_remoting.new_groups import set_start_positions
 from pragmatic_ddd_rocketmq_remoting.settings import redeliveries_of
 from pragmatic_ddd_rocketmq_remoting.start_positions import topics_without_position
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
@@ -268,6 +269,14 @@ class RocketMqEventManager(ConfiguredEventManager):
         )
         types |= dict.fromkeys(types.keys() & self.formats, "NORMAL")
         return create_topics(remoting_client(self.config), types, group, options, uses_proxy=False)
+
+    def set_start_positions(
+        self, topics: Collection[str], options: TopicOptions
+    ) -> list[SetupResult]:
+        """Apply ``options.start_from`` to those of these topics that are new to the group."""
+        if (group := self.config.consumer_group) is None:
+            return []
+        return set_start_positions(remoting_client(self.config), group, topics, options)
 
     @property
     def _consumer_group(self) -> str | None:

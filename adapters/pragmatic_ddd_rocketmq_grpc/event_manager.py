@@ -54,8 +54,10 @@ from pragmatic_ddd_rocketmq_grpc.messages import (
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
+from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rocketmq_remoting.lag import consumer_lag
+from pragmatic_ddd_rocketmq_remoting.new_groups import set_start_positions
 from pragmatic_ddd_rocketmq_remoting.offsets import store_offsets_of_added_queues
 from pragmatic_ddd_rocketmq_remoting.settings import (
     GROUP_OPTIONS,
@@ -187,12 +189,28 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         Raises:
             ConfigurationError: ``name_server`` is not set.
         """
+        client = self._administration_client()
+        types = topic_types(self.config, topics, self.formats)
+        return create_topics(client, types, self.config.consumer_group, options, uses_proxy=True)
+
+    def set_start_positions(
+        self, topics: Collection[str], options: TopicOptions
+    ) -> list[SetupResult]:
+        """Apply ``options.start_from`` to those of these topics that are new to the group.
+
+        Raises:
+            ConfigurationError: ``name_server`` is not set.
+        """
+        if (group := self.config.consumer_group) is None:
+            return []
+        return set_start_positions(self._administration_client(), group, topics, options)
+
+    def _administration_client(self) -> Client:
         client = remoting_client(self.config)
         if client is None:
             problem = "the proxy cannot create topics: set rocketmq-grpc.name-server to host:port"
             raise ConfigurationError([problem])
-        types = topic_types(self.config, topics, self.formats)
-        return create_topics(client, types, self.config.consumer_group, options, uses_proxy=True)
+        return client
 
     @property
     def _consumer_group(self) -> str | None:

@@ -158,12 +158,11 @@ class ClusterCheck:
         if any(one.has_position for one in found):
             return
         for one in (one for one in found if one.stored):
-            reset = self._mqadmin("resetOffsetByTime", f"-g {self.group} -t {one.topic} -s now")
             yield _warning(
                 "topics",
                 f"consumer group {self.group} is new: if it subscribes now, it {one}",
-                f"to skip them all, run `pragmatic-ddd topics create` and then, before the first "
-                f"start: {reset}; to receive them all, use -s 0",
+                "before its first start, run `pragmatic-ddd topics create --from now` to skip "
+                "them all, or with --from start to receive them all",
             )
 
     def _mqadmin(self, command: str, arguments: str) -> str:

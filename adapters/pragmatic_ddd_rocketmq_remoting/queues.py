@@ -55,6 +55,11 @@ class Queue:
         response = self.client.call(self.broker, code, self._fields | fields, allowed=[missing])
         return None if response.code == missing else self._number(response, "offset")
 
+    def store_position(self, group: str, offset: int) -> None:
+        """Set the next offset that a group consumes."""
+        fields = {"consumerGroup": group, "commitOffset": str(offset)}
+        self.client.call(self.broker, RequestCode.UPDATE_CONSUMER_OFFSET, self._fields | fields)
+
     def read(self, offsets: range, tag: str = "*") -> Iterator[StoredMessage]:
         """Yield the messages at these offsets that have not expired since.
 

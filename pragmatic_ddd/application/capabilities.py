@@ -69,6 +69,16 @@ class ICreatesTopics(Protocol):
         """Create the missing topics and the consumer group. It works without a start."""
 
 
+class ISetsStartPositions(Protocol):
+    """Supports ``topics create --from``."""
+
+    @abstractmethod
+    def set_start_positions(
+        self, topics: Collection[str], options: TopicOptions
+    ) -> Sequence[SetupResult]:
+        """Apply ``options.start_from`` to those of these topics that are new to the group."""
+
+
 class IReportsHealth(Protocol):
     """Supplies the ``consumers`` component of the health report."""
 

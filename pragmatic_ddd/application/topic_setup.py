@@ -2,11 +2,12 @@
 
 import enum
 from collections.abc import Iterable
+from typing import Literal
 
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import between, check_non_blank, of_type
+from pragmatic_ddd.application.arguments import between, check_non_blank, of_type, safe_repr
 
 __all__ = ["SetupResult", "SetupStatus", "TopicOptions"]
 
@@ -20,6 +21,11 @@ def _broker_names(names: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(found))
 
 
+def _check_start(_options: object, _field: object, value: object) -> None:
+    if value not in (None, "now", "start"):
+        raise ValueError(f"start_from must be 'now', 'start' or None, got {safe_repr(value)}")
+
+
 @attrs.frozen(kw_only=True)
 class TopicOptions:
     """How missing topics are created. Existing ones are only compared with these options.
@@ -30,6 +36,8 @@ class TopicOptions:
         replication: Kafka's replication factor. The default is the cluster's.
         broker_names: The RocketMQ brokers that hold new topics. Required if there are several
             brokers. A topic on more than one is pinned.
+        start_from: Where a RocketMQ group begins in the topics that are new to it: ``"now"`` skips
+            the earlier events, and ``"start"`` delivers them. By default, the broker decides.
         dry_run: Whether to report without creating anything.
     """
 
@@ -38,6 +46,7 @@ class TopicOptions:
         default=None, validator=validators.optional(between(1, 32))
     )
     broker_names: tuple[str, ...] = attrs.field(default=(), converter=_broker_names)
+    start_from: Literal["now", "start"] | None = attrs.field(default=None, validator=_check_start)
     dry_run: bool = attrs.field(default=False, validator=of_type(bool))
 
 
@@ -64,7 +73,7 @@ class SetupResult:
     """The result for one topic or consumer group.
 
     Attributes:
-        kind: ``topic`` or ``group``.
+        kind: ``topic``, ``group``, or ``position`` for where the group starts in a topic.
         name: Its name on the broker.
         status: What happened.
         detail: Its layout, and any difference or error.
