@@ -1,6 +1,6 @@
 """The ``cancel`` command."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Annotated
 
@@ -51,6 +51,9 @@ def cancel(
 
     It takes ids or a filter, and works with or without a worker. It leaves running jobs, domain
     events and cron schedules alone, and exits with 1 if a selected job was not cancelled.
+
+    With --app, --type includes the job's aliases, and other filters select only the jobs that the
+    application declares.
     """
     actor = options.checked_operator(by, reason)
     if group is not None and subscriber is None:
@@ -74,7 +77,15 @@ def cancel(
         _print_reasons("out of reach at present", report.left, advice if dry_run else {})
         if not (report.matched or report.ignored):
             known_names.mention_for_messages(where, target, target.operations)
+        if cancellation.undeclared:
+            print_remark(
+                f"not included: {_by_name(cancellation.undeclared)}, which the application does "
+                "not declare; to cancel such jobs, pass --type NAME"
+            )
+        if cancellation.selected:
+            print_remark(f"selected: {_by_name(cancellation.selected)}")
         details = _as_json(report)
+        details.update(selected=cancellation.selected, undeclared=cancellation.undeclared)
 
         def run(advance: Advance) -> int:
             nonlocal report
@@ -119,6 +130,10 @@ def _print_reasons(
     for reason, ids in by_reason.items():
         fix = f"; {advice[reason]}" if reason in advice else ""
         print_remark(f"{label}: {_listed(ids)}: {reason.description}{fix}")
+
+
+def _by_name(counts: Counter[str]) -> str:
+    return ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
 
 
 def _listed(ids: list[str]) -> str:

@@ -129,12 +129,23 @@ class BulkChange:
         """Change the dead letters that ids, a filter or ``--all`` select; return the exit code."""
         check_selection(self.verb, message_ids, where, select_all=select_all)
         ignored: dict[str, str] = {}
+        skipped_jobs = 0
         if message_ids:
             ignored = _ignored(operations, message_ids, include_skipped=include_skipped)
             ids = [one for one in dict.fromkeys(message_ids) if one not in ignored]
         else:
-            ids = operations.dead_letter_ids(where, include_skipped=include_skipped)
-        if not ids:
+            ids, skipped_jobs = operations._select_dead_letters(  # noqa: SLF001
+                where, include_skipped=include_skipped
+            )
+        details: dict[str, object] = {"message_ids": ids, "ignored": ignored}
+        if include_skipped:
+            details["skipped_jobs"] = skipped_jobs
+        if skipped_jobs:
+            print_remark(
+                f"not included: {counted(skipped_jobs, 'cancelled or skipped job')}; to replay "
+                "one, pass its id, which `pragmatic-ddd list --status SKIPPED` shows"
+            )
+        elif not ids:
             on_no_match()
         noun = "dead letter" if len(ids) == 1 else "dead letters"
         if include_skipped:
@@ -143,7 +154,7 @@ class BulkChange:
             len(ids),
             noun,
             lambda advance: change(ids, advance),
-            details={"message_ids": ids, "ignored": ignored},
+            details=details,
             cutoff=Cutoff("stored", where.since, where.until),
         )
         return report_ignored("message", ignored)

@@ -100,6 +100,7 @@ def list_messages(
     with opened(app, database, table) as target:
         keys = event_type, aggregate_type, aggregate_id, error
         where = options.filter_of(target.operations.database_time, keys, since, until)
+        target.mention_unreadable_tables()
         if fields:
             group = _group_of(target, subscriber, group)
             found = target.jobs(group).search(fields, where, limit=limit, after=after)
@@ -151,6 +152,7 @@ def show(
     """Show what has happened to a job or event."""
     detail: MessageDetail | DeliveryDetail | None
     with opened(app, database, table) as target:
+        target.mention_unreadable_tables()
         group = _group_of(target, subscriber, group)
         if subscriber is None:
             detail = target.operations.message(message_id, context=context)

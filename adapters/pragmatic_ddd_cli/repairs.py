@@ -34,7 +34,8 @@ def replay(
     out_of_order: Annotated[
         bool,
         typer.Option(
-            "--out-of-order", help="Also replay skipped messages, whose successors may be sent."
+            "--out-of-order",
+            help="Also replay skipped events, whose successors may be sent. A job needs its id.",
         ),
     ] = False,
     dry_run: options.DryRun = False,

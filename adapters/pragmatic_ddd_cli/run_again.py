@@ -21,6 +21,7 @@ def run_again(
     """Run a finished job again, under a new id."""
     new_id = None
     with opened(app, database, None) as target:
+        target.mention_unreadable_tables()
         jobs = target.jobs()
         subscribers = jobs._review_run_again(message_id)  # noqa: SLF001
         names = ", ".join(subscribers)

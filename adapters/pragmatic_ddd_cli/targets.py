@@ -143,6 +143,14 @@ class Target:
                     "pass --subscriber NAME to `pragmatic-ddd list`, `replay` or `skip`"
                 )
 
+    def mention_unreadable_tables(self) -> None:
+        """Warn if outcomes and searches are limited to the outbox by the user's grants."""
+        if (self.app is None or self.is_durable) and self.jobs()._is_denied():  # noqa: SLF001
+            print_remark(
+                "warning: this user may not read the tables of durable subscribers, so scheduled "
+                "jobs are missing, and a published job may have failed"
+            )
+
     def transaction(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work`` in a transaction, on a sync or an async driver."""
 

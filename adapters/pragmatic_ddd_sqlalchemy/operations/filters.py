@@ -8,7 +8,9 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.outbox_indexes import UNSENT
 from pragmatic_ddd_sqlalchemy.rows import truncated
@@ -48,6 +50,13 @@ def check_range(since: dt.datetime | None, until: dt.datetime | None, prefix: st
             check_instant(prefix + name, value)
     if since is not None and until is not None and since > until:
         raise ValueError(f"{prefix}since ({since}) must not be after {prefix}until ({until})")
+
+
+def is_stored_as_job(event_type: str, aggregate_type: str, aggregate_id: str) -> bool:
+    """Return whether a message is a job, as far as its row shows without the application."""
+    if aggregate_type == TICK_AGGREGATE_TYPE:
+        return is_default_job_key(aggregate_id)
+    return aggregate_type == event_type
 
 
 def _statuses(given: Iterable[OutboxStatus]) -> frozenset[OutboxStatus]:

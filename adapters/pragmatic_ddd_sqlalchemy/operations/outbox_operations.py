@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.operations.filters import (
     MessageFilter,
     check_instant,
     check_range,
+    is_stored_as_job,
 )
 from pragmatic_ddd_sqlalchemy.operations.resend_review import (
     KnownConsumers,
@@ -104,6 +105,9 @@ class OutboxOperations:
     # Set by an application, which can gain subscribers later.
     _consumers: Callable[[], KnownConsumers] = attrs.field(
         default=KnownConsumers, kw_only=True, repr=False, eq=False
+    )
+    _is_job: Callable[[str, str, str], bool] = attrs.field(
+        default=is_stored_as_job, kw_only=True, repr=False, eq=False
     )
 
     def __attrs_post_init__(self) -> None:
@@ -233,17 +237,35 @@ class OutboxOperations:
         """Return the ids of the matching dead letters, oldest first.
 
         Pass them to ``replay`` or ``skip`` to change only what an operator has confirmed.
+        ``include_skipped`` adds the SKIPPED domain events, but no job: it was cancelled.
         """
+        return self._select_dead_letters(where, include_skipped=include_skipped)[0]
+
+    def _select_dead_letters(
+        self, where: MessageFilter, *, include_skipped: bool
+    ) -> tuple[list[str], int]:
+        """Return ``dead_letter_ids``, and the number of SKIPPED jobs that it leaves out."""
         check_type("where", where, MessageFilter)
         statuses = {OutboxStatus.FAILED, *([OutboxStatus.SKIPPED] if include_skipped else [])}
         statuses.intersection_update(where.statuses or statuses)
         if not statuses:
-            return []
+            return [], 0
         columns = self.store.table.c
-        query = self._select(attrs.evolve(where, statuses=statuses), columns.message_id)
+        query = self._select(
+            attrs.evolve(where, statuses=statuses),
+            *columns["message_id", "status", "aggregate_version"],
+            *columns["event_type", "aggregate_type", "aggregate_id"],
+        )
         if include_skipped:
             query = query.where(columns.headers != ERASED)
-        return self._transactions.read(lambda it: list(it.scalars(query.order_by(columns.id))))
+        query = query.order_by(columns.id)
+        rows = self._transactions.read(lambda connection: connection.execute(query).all())
+        ids = [
+            message_id
+            for message_id, status, version, *names in rows
+            if status == OutboxStatus.FAILED or version is not None or not self._is_job(*names)
+        ]
+        return ids, len(rows) - len(ids)
 
     def replay(
         self,
@@ -257,7 +279,7 @@ class OutboxOperations:
         Args:
             messages: Message ids, or a filter. Messages in another status are ignored.
             out_of_order: Also requeue SKIPPED messages, whose successors may have been sent.
-                Erased messages are never requeued.
+                A SKIPPED job is requeued only by id, and an erased message never.
             on_progress: Called after each batch.
         """
         replay = functools.partial(self.store.replay, out_of_order=out_of_order)
@@ -397,7 +419,9 @@ class OutboxOperations:
     ) -> int:
         # The ids are read once, so that messages that fail meanwhile are left alone.
         if isinstance(messages, MessageFilter):
-            ids = self.dead_letter_ids(messages, include_skipped=include_skipped)
+            ids, skipped_jobs = self._select_dead_letters(messages, include_skipped=include_skipped)
+            if skipped_jobs:
+                _logger.info("left out %d skipped jobs, which only their ids select", skipped_jobs)
         else:
             ids = list(dict.fromkeys(checked_ids("messages", messages)))
         changed = 0

@@ -10,7 +10,7 @@ import datetime as dt
 import functools
 import logging
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import attrs
@@ -63,6 +63,11 @@ class JobCancellation:
         declared: The application's names, without which only the rows show what is a job.
         timers: The application's timers.
 
+    Attributes:
+        selected: The number of selected jobs under each name.
+        undeclared: Likewise for the jobs that a filter without a name has left out, because the
+            application does not declare them. They may belong to another service.
+
     Raises:
         SubscriptionError: No subscriber has this name, or several groups have one.
     """
@@ -74,6 +79,8 @@ class JobCancellation:
         declared: DeclaredNames | None = None,
         timers: TimerRows | None = None,
     ) -> None:
+        self.selected: Counter[str] = Counter()
+        self.undeclared: Counter[str] = Counter()
         self._store = subscribers.store
         self._tables = subscribers.tables
         self._batch_size = subscribers.batch_size
@@ -82,6 +89,7 @@ class JobCancellation:
         self._group = (
             subscribers.group if subscriber is None else subscribers.named(subscriber).group
         )
+        self._has_application = declared is not None
         self._declared = declared or DeclaredNames()
         self._timers = timers or TimerRows(self._tables, self._store)
         self._reader = JobRowReader(self._store.table, self._tables, self._timers.outbox)
@@ -102,17 +110,14 @@ class JobCancellation:
         Raises:
             ValueError: The filter names a domain event, or has a condition on the outbox's status.
         """
-        where = jobs if isinstance(jobs, MessageFilter) else None
+        where = self._checked(jobs) if isinstance(jobs, MessageFilter) else None
         ids = [] if isinstance(jobs, MessageFilter) else checked_ids("jobs", jobs)
-        if where is not None:
-            self._check_filter(where)
         needed = [*self._tables.of_subscribers, self._tables.timers]
         if not self._transactions.read(functools.partial(has_tables, needed)):
             return CancelReport(matched=(), ignored=dict.fromkeys(ids, NotCancelled.NOT_FOUND))
         if where is not None:
-            ids = self._transactions.read(
-                functools.partial(self._reader.matching_ids, where, self._group, self._subscriber)
-            )
+            ids = self._transactions.read(functools.partial(self._matching_ids, where))
+        only_declared = self._has_application and where is not None and where.event_type is None
         by_key: dict[tuple[str, str], dict[str, tuple[int, int]]] = defaultdict(dict)
         left = {}
         ignored = {}
@@ -126,7 +131,10 @@ class JobCancellation:
                     ignored[message_id] = NotCancelled.NOT_FOUND
                 elif reason := self._why_ignored(job):
                     ignored[message_id] = reason
+                elif only_declared and job.first["event_type"] not in self._declared.jobs:
+                    self.undeclared[job.first["event_type"]] += 1
                 else:
+                    self.selected[job.first["event_type"]] += 1
                     key = job.first["aggregate_type"], job.first["aggregate_id"]
                     by_key[key][message_id] = job.position
                     self._done_before.update(row["id"] for row in self._done(job))
@@ -179,7 +187,7 @@ class JobCancellation:
             in_doubt=tuple(message_id for message_id in cancelled if message_id in self._in_doubt),
         )
 
-    def _check_filter(self, where: MessageFilter) -> None:
+    def _checked(self, where: MessageFilter) -> MessageFilter:
         if where.statuses or where.sent_since or where.sent_until or where.only_unconfirmed:
             raise ValueError(
                 "a filter's statuses, sent_since, sent_until and only_unconfirmed apply only to "
@@ -189,6 +197,15 @@ class JobCancellation:
             raise ValueError(
                 f"{where.event_type} is a domain event, and only jobs can be cancelled"
             )
+        return where
+
+    def _matching_ids(self, where: MessageFilter, connection: sa.Connection) -> list[str]:
+        """Return the ids that may match a filter, also under the aliases of its name."""
+        ids = []
+        for name in (*self._declared.aliases.get(where.event_type or "", ()), where.event_type):
+            named = attrs.evolve(where, event_type=name)
+            ids += self._reader.matching_ids(named, self._group, self._subscriber, connection)
+        return ids
 
     def _is_candidate(self, job: JobRows, where: MessageFilter) -> bool:
         """Apply the conditions of a filter that the queries could not."""

@@ -18,6 +18,7 @@ from pragmatic_ddd.application.arguments import (
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.outbox_message import OutboxEntry, OutboxMessage
+from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryMessage, delivered_message
 from pragmatic_ddd_sqlalchemy.errors import is_missing_table_error, is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import DEFAULT_TIMEOUT, JobCancellation
@@ -36,6 +37,7 @@ from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables, if_readable
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys
+from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.tables import ERASED
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
@@ -44,6 +46,7 @@ _logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _EVERYTHING = MessageFilter()
+_LATER_JOBS = 50  # the newest of a key, in each table
 
 
 class JobOperations:
@@ -80,6 +83,20 @@ class JobOperations:
     def _can_run_again(self) -> bool:
         """Whether it belongs to an application, which ``run_again`` needs."""
         return self._declarations is not None
+
+    def _is_denied(self) -> bool:
+        """Return whether the user may not read the durable tables. MySQL also hides them then."""
+        tables = self._subscribers.tables
+
+        def read(connection: sa.Connection) -> None:
+            for table in (*tables.of_subscribers, tables.timers):
+                connection.execute(sa.select(table.c[0]).where(sa.false())).all()
+
+        try:
+            self._transactions.read(read)
+        except OutboxStoreError as error:
+            return is_permission_error(error)
+        return False
 
     def find(self, message_id: str) -> JobView | None:
         """Return a job or event, or ``None`` if it is unknown, purged or a cancelled timer."""
@@ -173,6 +190,8 @@ class JobOperations:
     def run_again(self, message_id: str, *, by: str, new_id: str | None = None) -> str:
         """Enqueue a copy of a done or cancelled job for all its subscribers, and return its id.
 
+        The payload comes from the outbox or, once that row is purged, from a cancelled delivery.
+
         Args:
             message_id: The finished job.
             by: The operator who made the decision, for the log.
@@ -212,7 +231,9 @@ class JobOperations:
         It commits batch by batch, and leaves the jobs that are enqueued after it has started.
 
         Args:
-            jobs: Message ids, or a filter by name, key, error and time of storing.
+            jobs: Message ids, or a filter by name, key, error and time of storing. In an
+                application, a name includes its aliases, and a filter without a name selects only
+                the jobs that the application declares.
             by: The operator who made the decision. Stored in each row that is kept.
             reason: The reason. Stored likewise.
             subscriber: Cancels the jobs only for this subscriber.
@@ -233,7 +254,8 @@ class JobOperations:
 
     def _cancellation(self, subscriber: str | None = None) -> JobCancellation:
         """Return the two steps of ``cancel``, between which a caller can ask for confirmation."""
-        return JobCancellation(self._subscribers, subscriber, self._names, self._rows)
+        declared = None if self._declarations is None else self._names
+        return JobCancellation(self._subscribers, subscriber, declared, self._rows)
 
     def _finished_job(self, message_id: str) -> tuple[JobDeclarations, OutboxMessage]:
         if self._declarations is None:
@@ -245,26 +267,56 @@ class JobOperations:
         if view is None:
             raise SubscriptionError(f"job {message_id!r} was not found; it may have been purged")
         entry = self._subscribers.store.find(message_id)
-        if entry is not None and entry.message.payload != ERASED.encode():
-            job = self._declarations.job_in(entry.message)  # first, since waiting would not help
+        message = self._delivered_message(message_id) if entry is None else entry.message
+        if message is None or message.payload == ERASED.encode():
             check_finished(view)
-            if view.key is not None and self._declarations.is_latest_only(type(job)):
-                self._check_latest(entry)
-            return self._declarations, entry.message
+            raise SubscriptionError(
+                f"the payload of {message_id} is no longer stored: it was erased, or the job is "
+                "done and its outbox row was purged or belongs to another service"
+            )
+        job = self._declarations.job_in(message)  # first, since waiting would not help
         check_finished(view)
-        raise SubscriptionError(
-            f"the outbox no longer has the payload of {message_id}: it was purged or erased, or it "
-            "came from another service"
-        )
+        if view.key is not None and self._declarations.is_latest_only(type(job)):
+            self._check_latest(message, entry)
+        return self._declarations, message
 
-    def _check_latest(self, entry: OutboxEntry) -> None:
+    def _delivered_message(self, message_id: str) -> OutboxMessage | None:
+        """Return the message of a delivery that is neither done nor erased, if there is one."""
+        columns = self._subscribers.tables.deliveries.c
+        query = sa.select(*columns[column_names(DeliveryMessage)]).where(
+            columns.message_id == message_id,
+            columns.consumer_group == self._subscribers.group,
+            columns.payload.is_not(None),
+        )
+        rows = self._transactions.read(
+            lambda connection: as_rows(DeliveryMessage, connection.execute(query))
+        )
+        return delivered_message(rows[0]) if rows else None
+
+    def _later_deliveries(self, message_id: str) -> list[str]:
+        """Return the ids of the messages that follow one in the queues of its subscribers."""
+        later = self._subscribers.tables.deliveries
+        own = later.alias("own")
+        query = sa.select(later.c.message_id).where(
+            own.c.message_id == message_id,
+            later.c.queue_key == own.c.queue_key,
+            later.c.id + 0 > own.c.id,  # "+ 0" keeps the planner from scanning the primary key
+        )
+        query = query.order_by((later.c.id + 0).desc()).limit(_LATER_JOBS)
+        return self._transactions.read(lambda connection: list(connection.scalars(query)))
+
+    def _check_latest(self, message: OutboxMessage, entry: OutboxEntry | None) -> None:
         """The copy would supersede a later job that is waiting, or undo one that has run."""
-        message = entry.message
         of_key = MessageFilter(
             aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id
         )
-        newest = OutboxOperations(self._subscribers.store).search(of_key, newest_first=True).entries
-        later_ids = [other.message.message_id for other in newest if other.id > entry.id]
+        outbox = OutboxOperations(self._subscribers.store)
+        newest = outbox.search(of_key, limit=_LATER_JOBS, newest_first=True).entries
+        # The purge deletes the oldest rows first, and may have deleted those of later jobs too.
+        own_id = 0 if entry is None else entry.id
+        later_ids = [other.message.message_id for other in newest if other.id > own_id]
+        if entry is None:
+            later_ids += self._later_deliveries(message.message_id)
         for later in self.find_all(later_ids).values():
             if later.outcome is not Outcome.CANCELLED:
                 raise SubscriptionError(

@@ -19,6 +19,7 @@ _OF_THE_FIRST_RUN = (
     message_headers.TRACEPARENT,
     message_headers.TRACESTATE,
     message_headers.OCCURRED_AT,
+    message_headers.REDRIVEN,
 )
 
 
@@ -90,4 +91,4 @@ def _why_unfinished(view: JobView) -> str:
         if state.has_delivery and state.outcome is Outcome.FAILED:
             words += ["--subscriber", state.subscriber]
             break
-    return f"has failed: retry it with `{shlex.join(words)}`, or cancel it first"
+    return f"has failed: retry it with `{shlex.join(words)}`"
