@@ -234,8 +234,11 @@ class StoredWorkComparison:
     def _in_former_group(self, connection: sa.Connection, group: Group) -> Iterator[Mismatch]:
         has_same_outbox = group.name == self._outbox_group
         present_group = f"group {self._group}" if self._group else "no group"
+        # Another service may use the same name for a subscriber of different events.
+        shared = {name for name, _ in group.times_since_served().keys() & self._declared.keys()}
         for name in group.subscribers:
-            if name not in self._names and (name in self._elsewhere or not has_same_outbox):
+            is_own = has_same_outbox and (name in self._names or name not in self._elsewhere)
+            if name not in shared and not is_own:
                 continue
             count = self._count(connection, group, name)
             yield Mismatch(

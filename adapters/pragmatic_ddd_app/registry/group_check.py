@@ -1,42 +1,129 @@
-"""Keeps ``Application.service`` from taking over an outbox that another group's work depends on.
+"""Keeps an application from starting under a group that would miss or repeat another group's work.
 
 Without a broker, a relay stores deliveries only for its own group. A second group on the same
-outbox table would therefore miss every event that the first one relays.
+outbox table would therefore miss every event that the first one relays. With a broker, a new group
+receives its own copy of the events, including those that a former group has already handled.
 """
 
+import logging
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
+import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.diagnosis import Problem
+from pragmatic_ddd.application.diagnosis import Problem, Severity, warning
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.wiring.outbox import Wiring
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.deliveries.selection import FINISHED, SubscriberSql
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables, if_readable
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 
+_logger = logging.getLogger(__name__)
 
-def group_problems(
-    connection: sa.Connection,
-    wiring: Wiring,
-    subscriptions: sa.Table,
-    own_group: str | None,
-    served_elsewhere: Collection[str],
-) -> list[Problem]:
-    """Return a problem for each group whose subscribers the service would leave behind."""
-    service = wiring.messaging.service
-    if service is None or own_group is None or not has_tables([subscriptions], connection):
-        return []
-    query = sa.select(subscriptions.c.consumer_group, subscriptions.c.subscriber).distinct()
-    subscribers: dict[str, list[str]] = {}
-    for group, subscriber in connection.execute(query):
-        if group != own_group and group not in served_elsewhere:
-            subscribers.setdefault(group, []).append(subscriber)
-    outbox = wiring.store.table
-    groups = set(subscribers)
-    # A subscription does not name its outbox, so other groups count only if there is just one.
-    if groups and (wiring.messaging.has_broker or _has_other_outbox(outbox, connection)):
-        groups &= {outbox.name, service.name}
-    return [_left_behind(group, subscribers[group], own_group) for group in sorted(groups)]
+# A subscriber's name and an event name.
+Pair = tuple[str, str]
+
+
+@attrs.frozen(kw_only=True)
+class GroupCheck:
+    """Compares an application's group with the others in its database.
+
+    Attributes:
+        group: The application's group.
+        declared: Its subscriptions.
+        served_elsewhere: The groups that the user has declared to be other services.
+    """
+
+    wiring: Wiring
+    tables: DurableTables
+    group: str
+    declared: Collection[Pair]
+    served_elsewhere: Collection[str]
+
+    def problems(self, connection: sa.Connection) -> list[Problem]:
+        """Return the problems. With an error among them, the group must not be registered."""
+        messaging = self.wiring.messaging
+        table = self.tables.subscriptions
+        is_checked = messaging.service is not None or messaging.has_broker
+        if not is_checked or not has_tables([table], connection):
+            return []
+        stored: dict[str, set[Pair]] = {}
+        query = sa.select(table.c.consumer_group, table.c.subscriber, table.c.event_type)
+        for group, subscriber, event_type in connection.execute(query):
+            stored.setdefault(group, set()).add((subscriber, event_type))
+        others = {
+            group: stored[group]
+            for group in sorted(stored)
+            if group != self.group and group not in self.served_elsewhere
+        }
+        problems = list(self._left_behind(connection, others))
+        if not problems and messaging.has_broker and self.group not in stored:
+            problems += self._repeated(connection, others)
+        return problems
+
+    def _left_behind(
+        self, connection: sa.Connection, others: dict[str, set[Pair]]
+    ) -> Iterator[Problem]:
+        messaging = self.wiring.messaging
+        if messaging.service is None or not others:
+            return
+        outbox = self.wiring.store.table
+        # A subscription does not name its outbox, so other groups count only if there is just one.
+        shares_outbox = not messaging.has_broker and not _has_other_outbox(outbox, connection)
+        for group, pairs in others.items():
+            if not shares_outbox and group not in (outbox.name, messaging.service.name):
+                continue
+            yield Problem(
+                f"group {group!r} has subscribers on this database ({_names(pairs)}), "
+                f"whose work would be left behind, because this service uses group {self.group!r}",
+                f"if they are this service's, either pass group={group!r}, or stop the service and "
+                f"run {_move_command(group)}. If they are those of another bounded context in this "
+                "program, use one Application with a Router for each context. If they are a "
+                "separate service's, give each service its own outbox table with store=; if they "
+                f"already have, add {group} to durable.served-elsewhere",
+            )
+
+    def _repeated(
+        self, connection: sa.Connection, others: dict[str, set[Pair]]
+    ) -> Iterator[Problem]:
+        for group, pairs in others.items():
+            # The plain constructor's group without a broker, whose events the broker never had.
+            if group == self.wiring.store.table.name:
+                continue
+            shared = pairs.intersection(self.declared)
+            if not shared or not self._has_finished(connection, group, shared):
+                continue
+            problem = (
+                f"group {self.group!r} is new, so it can receive events from the broker that group "
+                f"{group!r} has already handled with the same subscribers ({_names(shared)})"
+            )
+            fix = (
+                f"if the service or its group was renamed, keep the old group with group={group!r}"
+                f", or stop the service, run {_move_command(group)} and set the new group's "
+                "position on the broker. If this is a second service that should also handle "
+                f"these events, add {group} to durable.served-elsewhere"
+            )
+            yield Problem(problem, fix) if shared == pairs else warning(problem, fix)
+
+    def _has_finished(self, connection: sa.Connection, group: str, pairs: set[Pair]) -> bool:
+        # A writer may lack this grant. If it registered the group, the workers would not check it.
+        if if_readable(self.tables.deliveries, connection) is None:
+            return True
+        for name in sorted({subscriber for subscriber, _ in pairs}):
+            finished = SubscriberSql(self.tables, group, name).select(FINISHED, sa.literal(1))
+            if connection.execute(finished.limit(1)).first():
+                return True
+        return False
+
+
+def enforce(problems: Collection[Problem]) -> None:
+    """Raise ``ConfigurationError`` for the errors. If there are none, log the warnings."""
+    if errors := [str(problem) for problem in problems if problem.severity is Severity.ERROR]:
+        raise ConfigurationError(errors)
+    for problem in problems:
+        _logger.warning("%s", problem)
 
 
 def _has_other_outbox(outbox: sa.Table, connection: sa.Connection) -> bool:
@@ -48,13 +135,9 @@ def _has_other_outbox(outbox: sa.Table, connection: sa.Connection) -> bool:
     )
 
 
-def _left_behind(group: str, subscribers: Collection[str], own_group: str) -> Problem:
-    return Problem(
-        f"group {group!r} has subscribers on this database ({', '.join(sorted(subscribers))}), "
-        f"whose work would be left behind, because this service uses group {own_group!r}",
-        f"if they are this service's, either pass group={group!r}, or stop the service and run "
-        f"`pragmatic-ddd subscribers move --from-group {shlex.quote(group)}`. If they are those "
-        "of another bounded context in this program, use one Application with a Router for each "
-        "context. If they are a separate service's, give each service its own outbox table with "
-        f"store=; if they already have, add {group} to durable.served-elsewhere",
-    )
+def _names(pairs: Collection[Pair]) -> str:
+    return ", ".join(sorted({subscriber for subscriber, _ in pairs}))
+
+
+def _move_command(group: str) -> str:
+    return f"`pragmatic-ddd subscribers move --from-group {shlex.quote(group)}`"

@@ -15,10 +15,11 @@ from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsStartPositions
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain import Job
-from pragmatic_ddd.errors import ConfigurationError, PragmaticError, SubscriptionError
+from pragmatic_ddd.errors import PragmaticError, SubscriptionError
 from pragmatic_ddd_app.declarations.recurring import runs_job
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.registry.durable import DurableSetup
+from pragmatic_ddd_app.registry.group_check import enforce
 from pragmatic_ddd_app.wiring.messaging import Messaging
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.group import key_of
@@ -140,9 +141,9 @@ class JobSubscribers:
 
     def _check_group(self, connection: sa.Connection) -> None:
         """Repeat the start's check of the group, because a process can enqueue without starting."""
-        if not self._is_group_checked and (problems := self._setup.group_problems(connection)):
-            raise ConfigurationError(list(map(str, problems)))
-        self._is_group_checked = True
+        if not self._is_group_checked:
+            enforce(self._setup.group_problems(connection))
+            self._is_group_checked = True
 
     @property
     def _broker(self) -> str:

@@ -21,6 +21,7 @@ from pragmatic_ddd_app.handlers.durable import DurableHandlers
 from pragmatic_ddd_app.handlers.table_ownership import TableOwnership
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_app.runtime.job_origins import JobOrigins
 from pragmatic_ddd_app.runtime.read_model_loop import ReadModelLoop
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -72,6 +73,9 @@ class DurableRuntime:
             outbox=None if messaging.has_broker else wiring.store.table,
         )
         self._registrations = setup.registrations(subscriptions.declared)
+        self._job_origins: JobOrigins | None = None
+        if messaging.has_broker:
+            self._job_origins = JobOrigins(wiring, group, config.served_elsewhere)
         self.manager = _storing_manager(wiring, Intake(self.store, self._submit))
         self._read_models = list(subscriptions.read_models().values())
         self._handlers = DurableHandlers(
@@ -178,7 +182,10 @@ class DurableRuntime:
         ]
 
     def _submit(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
-        return self.scheduler.submit(events)
+        subscribed = self.scheduler.submit(events)
+        if self._job_origins is not None:
+            self._job_origins.check(events, subscribed)
+        return subscribed
 
 
 def _storing_manager(wiring: Wiring, intake: Intake) -> IEventManager:

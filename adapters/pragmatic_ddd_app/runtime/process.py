@@ -22,6 +22,7 @@ from pragmatic_ddd_app.doctor.move_check import check_not_moved
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.registry.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_app.runtime.broker_switch import BrokerSwitchWatch
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
 from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
@@ -49,6 +50,7 @@ class Runtime:
 
     durable: DurableRuntime | None = None
     timers: TimerLoop | None = None
+    _broker_switch: BrokerSwitchWatch | None = None
 
     def __init__(
         self,
@@ -108,13 +110,7 @@ class Runtime:
                     check_not_moved(subscriptions, self._transactions)
             uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
             stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
-            subscriptions.warn_of_missing_routers(roles)
-            warn_of_unmapped_fields(wiring.metadata)
-            if roles:
-                self._mismatches.report_at_start()
-            if subscriptions.jobs is not None:
-                starting = subscriptions.run_by(roles, self._excluded)
-                subscriptions.jobs.log_warnings(asks_broker=bool(roles), starting=starting)
+            self._warn_before_registration()
             if (setup := subscriptions.durable) is not None:
                 stack.callback(self._transactions.close)
                 if setup.recurring and "relay" in roles:
@@ -174,6 +170,19 @@ class Runtime:
                     error,
                 )
 
+    def _warn_before_registration(self) -> None:
+        """Log the problems that this process's own subscriptions and heartbeats would hide."""
+        subscriptions = self._subscriptions
+        subscriptions.warn_of_missing_routers(self._roles)
+        warn_of_unmapped_fields(self._wiring.metadata)
+        if self._roles:
+            self._mismatches.report_at_start()
+        if self._broker_switch is not None:
+            self._broker_switch.check_at_start()
+        if subscriptions.jobs is not None:
+            starting = subscriptions.run_by(self._roles, self._excluded)
+            subscriptions.jobs.log_warnings(asks_broker=bool(self._roles), starting=starting)
+
     def _is_idle(self) -> bool:
         scheduler = self.durable.scheduler if self.durable and self.durable.consumes else None
         activity = scheduler and scheduler.activity
@@ -220,6 +229,10 @@ class Runtime:
 
         if roles:  # a process that fires none still reports the overdue ones
             metrics = wiring.messaging.metrics
+            checks = [self._mismatches.job]
+            if wiring.messaging.has_broker:
+                self._broker_switch = BrokerSwitchWatch(wiring, setup.tables.subscriptions)
+                checks.append(self._broker_switch.job)
             self.timers = TimerLoop(
                 firing,
                 self._transactions,
@@ -227,7 +240,7 @@ class Runtime:
                 metrics,
                 on_fired,
                 is_receiving=self._is_receiving if has_consumer else None,
-                other_jobs=[self._mismatches.job],
+                other_jobs=checks,
             )
 
     def _is_receiving(self) -> bool:

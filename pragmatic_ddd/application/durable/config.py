@@ -39,8 +39,8 @@ class DurableConfig:
         handler_timeout: The ``timeout`` of the subscribers and sagas that have none.
         max_abandoned_handlers: How many abandoned handlers may still be running before the liveness
             check fails.
-        served_elsewhere: The names of the groups, subscribers, sagas, recurring events and
-            scheduled events of other services and workers, which are not reported as left behind.
+        served_elsewhere: The names of the groups, subscribers, sagas, jobs, recurring events and
+            scheduled events of other services and workers, which the checks do not report.
     """
 
     lease: dt.timedelta = attrs.field(

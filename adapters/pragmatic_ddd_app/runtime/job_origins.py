@@ -1,0 +1,96 @@
+"""Warns of jobs from the broker that were enqueued in another database.
+
+Staging and production, or two shards, may share a topic by mistake. A job then runs with a session
+of a database that knows nothing of it.
+"""
+
+import datetime as dt
+import logging
+import math
+import threading
+import time
+from collections.abc import Collection, Iterable
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.events.wire_format import occurred_at_in
+from pragmatic_ddd.domain import Job
+from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd_app.wiring.outbox import Wiring
+
+_logger = logging.getLogger(__name__)
+
+_LOOKUP_INTERVAL_SECONDS = 60.0
+
+
+class JobOrigins:
+    """Looks up a sample of the received jobs in the outbox. Thread-safe."""
+
+    def __init__(self, wiring: Wiring, group: str, served_elsewhere: Collection[str]) -> None:
+        self._wiring = wiring
+        self._group = group
+        self._started_at = dt.datetime.now(dt.UTC)
+        self._retention = wiring.relay_config.retention
+        self._lock = threading.Lock()
+        self._job_names: dict[str, str] = {}  # by name and alias
+        for job in wiring.messaging.events:
+            names = {job.event_type, *job.event_aliases}
+            if issubclass(job, Job) and names.isdisjoint(served_elsewhere):
+                self._job_names |= dict.fromkeys(names, job.event_type)
+        self._next_lookups = dict.fromkeys(self._job_names.values(), -math.inf)
+
+    def check(self, events: Iterable[ReceivedEvent], subscribed: Collection[str]) -> None:
+        """Check the events that were stored for a subscriber. Never raises, because they were."""
+        for event in events:
+            event_type = event.message.event_type
+            name = self._job_names.get(event_type)
+            if name is None or time.monotonic() < self._next_lookups[name]:
+                continue
+            # The messages of a topic with its own format come from other systems.
+            if event_type in subscribed and event.topic not in self._wiring.messaging.formats:
+                try:
+                    self._check_job(name, event)
+                except Exception as error:  # noqa: BLE001  # the subscriber reports a bad payload
+                    _logger.debug("cannot look up job %s in the outbox: %r", name, error)
+
+    def _check_job(self, name: str, event: ReceivedEvent) -> None:
+        # An older job's row may be gone after a purge, or after the restore of a backup.
+        oldest = max(self._started_at, dt.datetime.now(dt.UTC) - self._retention)
+        if self._created_at(event.message) < oldest or not self._take_lookup(name):
+            return
+        if self._is_in_outbox(event.message):
+            return
+        self._next_lookups[name] = math.inf
+        _logger.warning(
+            "job %s, which group %s has received from topic %s, is not in this database's outbox, "
+            "so it was enqueued in another database. It still runs here. Give each database that "
+            "runs jobs, such as staging or a shard, its own topic. If this is intended, add %s to "
+            "durable.served-elsewhere",
+            name,
+            self._group,
+            event.topic,
+            name,
+        )
+
+    def _created_at(self, message: OutboxMessage) -> dt.datetime:
+        if text := occurred_at_in(message.payload):  # so that a backlog is not decoded twice
+            return dt.datetime.fromisoformat(text)
+        return self._wiring.outbox.encoding.decode(message).occurred_at
+
+    def _take_lookup(self, name: str) -> bool:
+        with self._lock:
+            now = time.monotonic()
+            if now < self._next_lookups[name]:
+                return False
+            self._next_lookups[name] = now + _LOOKUP_INTERVAL_SECONDS
+            return True
+
+    def _is_in_outbox(self, message: OutboxMessage) -> bool:
+        outbox = self._wiring.store.table
+        query = sa.select(outbox.c.id).where(outbox.c.message_id == message.message_id)
+        row_ids: list[int] = []
+        self._wiring.limited_store().inspect(
+            lambda connection: row_ids.extend(connection.scalars(query))
+        )
+        return bool(row_ids)

@@ -1,0 +1,327 @@
+"""Deploys with a broker that would repeat, misplace or reorder jobs."""
+
+import datetime as dt
+import logging
+import secrets
+
+import pytest
+import redis
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.diagnosis import Severity
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_app import Application, Job, Router, enqueue
+from pragmatic_ddd_app.moves import ApplicationMoves
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
+from tests import servers
+from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
+    PATIENCE,
+    TABLES,
+    change,
+    on_every_database,
+    on_postgresql,
+    rows,
+)
+from tests.databases import start_in_wal_mode, user_with
+from tests.waiting import eventually
+
+_URLS = {"redis": servers.redis_url(), "rocketmq": f"rocketmq://{servers.rocketmq_name_server()}"}
+_BROKERS = [pytest.param(name, marks=pytest.mark.service(name)) for name in _URLS]
+on_both_brokers = pytest.mark.parametrize("shop", _BROKERS, indirect=True)
+on_redis = pytest.mark.parametrize("shop", _BROKERS[:1], indirect=True)
+
+
+class Charge(Job, name="deploy.charge", aliases=("deploy.bill",)):
+    label: str
+
+
+class Refund(Job, name="deploy.refund"):
+    label: str
+
+
+BOTH = [("payments", Charge), ("mail", Refund)]
+
+
+class Shop:
+    """Creates the releases of a service, with names that no other test uses."""
+
+    def __init__(self, broker, new_engine):
+        self.url = _URLS[broker]
+        self.topic = f"deploy-{secrets.token_hex(4)}"
+        self.old = f"{self.topic}-old"
+        self.new = f"{self.topic}-new"
+        self.handled = []
+        self._new_engine = new_engine
+
+    def release(self, name, handlers=(("payments", Charge),), *, engine=None, **options):
+        """Return a service, or with ``name=None`` an application of the plain constructor."""
+        router = Router()
+        for subscriber, job_class in handlers:
+            router.subscriber(subscriber, event_type=job_class)(
+                lambda job: self.handled.append(job.label)
+            )
+        options = {"broker": self.url, "topic": self.topic, "routers": [router]} | options
+        options["settings"] = {"outbox.poll-interval": "50ms"} | options.get("settings", {})
+        metadata = sa.MetaData()
+        database = engine or self._new_engine()
+        if name is None:
+            app = Application(database, metadata=metadata, durable=True, **options)
+        else:
+            app = Application.service(name, database, metadata=metadata, **options)
+        if engine is not None and engine.dialect.name == "sqlite":
+            start_in_wal_mode(engine)
+            metadata.create_all(engine)
+        return app
+
+    def without_broker(self, name, **options):
+        return self.release(name, broker=None, topic=None, **options)
+
+    def run(self, app, label):
+        """Commit a job, and wait until it is finished."""
+        app.wait_until_handled(commit(app, label), "payments", timeout=PATIENCE)
+
+
+@pytest.fixture
+def shop(request, new_engine):
+    shop = Shop(getattr(request, "param", "redis"), new_engine)
+    yield shop
+    if getattr(request, "param", None) == "redis":
+        with redis.Redis.from_url(shop.url) as client:
+            for key in client.scan_iter(f"*{shop.topic}*"):
+                client.delete(key)
+
+
+@pytest.fixture
+def finished_group(shop):
+    """The old group has finished a job. It needs no broker, because only its rows matter."""
+    with shop.without_broker(shop.old, handlers=BOTH) as app:
+        shop.run(app, "old")
+
+
+def commit(app, label):
+    job = Charge(aggregate_id="key", label=label)
+    with app.session() as session, session.begin():
+        enqueue(session, job)
+    return job
+
+
+def with_topics(app):
+    app.create_topics(queues=1)
+    return app
+
+
+def groups(database):
+    return {group for (group,) in rows(database, "SELECT consumer_group FROM durable_subscription")}
+
+
+def warnings_in(caplog, text=""):
+    logged = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+    return [message for message in logged if text in message]
+
+
+@on_both_brokers
+def test_a_renamed_service_is_refused_while_the_old_one_runs(shop, database, caplog):
+    with with_topics(shop.release(shop.old)) as old:
+        shop.run(old, "first")
+        with pytest.raises(ConfigurationError) as refusal:
+            shop.release(shop.new).start()
+        assert groups(database) == {shop.old}
+    with shop.release(shop.new, group=shop.old) as renamed:
+        shop.run(renamed, "second")
+
+    assert f"group={shop.old!r}" in str(refusal.value)
+    assert f"add {shop.old} to durable.served-elsewhere" in str(refusal.value)
+    assert shop.handled == ["first", "second"]
+    assert warnings_in(caplog) == []
+
+
+@pytest.mark.usefixtures("finished_group")
+@pytest.mark.parametrize(
+    "naming",
+    [
+        lambda shop: {"name": shop.new},
+        lambda shop: {"name": "shop", "group": shop.new},
+        lambda shop: {"name": "shop", "settings": {"redis.consumer-group": shop.new}},
+        lambda shop: {"name": None, "group": shop.new},
+    ],
+    ids=["name", "argument", "setting", "plain constructor"],
+)
+def test_no_process_registers_the_new_group(shop, database, naming):
+    app = shop.release(handlers=[*BOTH, ("added", Charge)], **naming(shop))
+
+    with pytest.raises(ConfigurationError, match="has already handled"):
+        app.start(roles=[])
+    with pytest.raises(ConfigurationError, match="has already handled"):
+        commit(app, "from a process that has not started")
+
+    results = app.run_checks(skip=set(CHECKS) - {"deliveries"})
+    findings = [finding for result in results for finding in result.findings]
+    errors = [finding for finding in findings if finding.severity is Severity.ERROR]
+    assert ["has already handled" in finding.problem for finding in errors] == [True]
+    assert groups(database) == {shop.old}
+
+
+@on_every_database
+@pytest.mark.usefixtures("finished_group")
+def test_some_shared_subscriptions_cause_one_warning(shop, database, caplog):
+    for label in ("first", "second"):
+        commit(shop.release(shop.new, roles=[]), label)
+
+    [warning] = warnings_in(caplog)
+    assert "has already handled with the same subscribers (payments)" in warning
+    assert groups(database) == {shop.old, shop.new}
+
+
+@on_redis
+@pytest.mark.usefixtures("finished_group")
+@pytest.mark.parametrize(
+    "second_service",
+    [
+        lambda shop: {"handlers": [("audit", Charge)]},
+        lambda shop: {"handlers": [("payments", Refund), ("mail", Charge)]},
+        lambda shop: {"handlers": BOTH, "settings": {"durable.served-elsewhere": shop.old}},
+    ],
+    ids=["other subscribers", "other events", "served elsewhere"],
+)
+def test_a_second_service_starts_quietly(shop, database, caplog, second_service):
+    with shop.release(shop.new, roles=["write"], **second_service(shop)):
+        pass
+
+    assert groups(database) == {shop.old, shop.new}
+    assert warnings_in(caplog) == []
+
+
+def test_a_group_without_finished_work_has_nothing_to_repeat(shop, database):
+    commit(shop.release(shop.old), "waiting")
+
+    commit(shop.release(shop.new), "accepted")
+
+    assert groups(database) == {shop.old, shop.new}
+
+
+@pytest.mark.usefixtures("finished_group")
+def test_the_new_group_is_accepted_after_the_move(shop, database, caplog):
+    app = shop.release(shop.new, BOTH, roles=[])
+    change(database, TABLES.subscriptions, served_at=dt.datetime.now(dt.UTC) - HOUR)
+
+    ApplicationMoves(app).from_group(shop.old).run()
+    commit(app, "accepted")
+
+    assert groups(database) == {shop.new}
+    assert warnings_in(caplog) == []
+
+
+def test_the_plain_constructor_can_still_add_its_first_broker(shop, database):
+    with shop.without_broker(None) as app:
+        shop.run(app, "never on the broker")
+
+    commit(shop.release(None, group=shop.new), "accepted")
+
+    assert groups(database) == {"outbox_message", shop.new}
+
+
+@on_postgresql
+@pytest.mark.usefixtures("finished_group")
+def test_a_writer_that_cannot_read_deliveries_is_refused_too(shop, database, new_engine):
+    with user_with(database, "ALL ON outbox_message, durable_subscription, durable_timer") as url:
+        engine = new_engine(url, poolclass=sa.NullPool)
+        with pytest.raises(ConfigurationError, match="has already handled"):
+            commit(shop.release(shop.new, BOTH, engine=engine), "refused")
+
+
+@pytest.fixture
+def staging(shop, new_engine, tmp_path):
+    """The same service on another database. It only publishes, so its jobs run in production."""
+    engine = new_engine(f"sqlite:///{tmp_path}/staging.db")
+    with with_topics(shop.release(shop.old, engine=engine, roles=["write"])) as app:
+        yield app
+
+
+@on_both_brokers
+def test_a_job_of_another_database_runs_with_one_warning(shop, staging, caplog):
+    commit(staging, "before the start")
+    with shop.release(shop.old):
+        eventually(lambda: shop.handled == ["before the start"])
+        assert warnings_in(caplog) == []
+        for label in ("first", "second"):
+            commit(staging, label)
+        eventually(lambda: len(shop.handled) == 3)
+
+    [warning] = warnings_in(caplog)
+    for name in ("deploy.charge", f"group {shop.old}", f"topic {shop.topic}", "another database"):
+        assert name in warning
+
+
+@on_redis
+def test_later_jobs_are_looked_up_once_in_each_interval(shop, staging, caplog):
+    with shop.release(shop.old) as production:
+        shop.run(production, "own")
+        commit(staging, "within the interval")
+        eventually(lambda: len(shop.handled) == 2)
+        assert warnings_in(caplog) == []
+        production._lifecycle.runtime.durable._job_origins._next_lookups["deploy.charge"] -= 60
+        commit(staging, "after the interval")
+        eventually(lambda: warnings_in(caplog, "another database"))
+
+
+@on_redis
+@pytest.mark.parametrize(
+    "settings",
+    [{"durable.served-elsewhere": "deploy.charge"}, {"outbox.retention": "1ms"}],
+    ids=["served elsewhere", "past the retention"],
+)
+def test_an_expected_job_causes_no_warning(shop, staging, caplog, settings):
+    with shop.release(shop.old, settings=settings):
+        commit(staging, "foreign")
+        eventually(lambda: shop.handled)
+
+    assert warnings_in(caplog) == []
+
+
+def wait_until_sent(app):
+    eventually(lambda: not (backlog := app.store.backlog()).pending + backlog.processing)
+
+
+@on_both_brokers
+def test_a_process_without_a_broker_is_reported_when_it_sends(shop, caplog):
+    with shop.without_broker(shop.old) as old:
+        shop.run(old, "before the deploy")
+        with with_topics(shop.release(shop.old, roles=["write"])):
+            assert warnings_in(caplog, "without a broker") == []
+            shop.run(old, "during the deploy")
+            eventually(lambda: warnings_in(caplog, "a process without a broker is still sending"))
+
+    assert len(warnings_in(caplog, "without a broker")) == 1
+
+
+@on_redis
+@on_every_database
+def test_a_start_reports_that_an_event_on_the_broker_was_overtaken(shop, database, caplog):
+    with shop.release(shop.old, roles=["write"]) as web:
+        commit(web, "on the broker")
+        wait_until_sent(web)
+    with shop.without_broker(shop.old) as old:
+        shop.run(old, "direct")
+    caplog.clear()
+
+    with shop.release(shop.old, roles=["write"]):
+        assert len(warnings_in(caplog, "without a broker")) == 1
+    caplog.clear()
+    outbox = web.store.table
+    is_on_broker = outbox.c.receipt.not_like("in-process%")
+    change(database, outbox, is_on_broker, sent_at=dt.datetime.now(dt.UTC) - HOUR)
+
+    with shop.release(shop.old, roles=["write"]):  # a new attempt, an hour after a rollback
+        assert warnings_in(caplog) == []
+
+
+@on_redis
+def test_a_broker_can_be_added_right_after_the_old_processes_have_stopped(shop, caplog):
+    with shop.without_broker(shop.old) as old:
+        shop.run(old, "direct")
+    with shop.release(shop.old) as new:
+        shop.run(new, "through the broker")
+        new._lifecycle.runtime._broker_switch.job.work()
+
+    assert warnings_in(caplog) == []
