@@ -374,7 +374,7 @@ def back_off(attempt: int) -> None:
 
 @contextmanager
 def _reporting_unconfirmed() -> Iterator[None]:
-    """Judge the cause, which for an async driver may be the cancellation by the store's timeout."""
+    """Check the error's cause, which for an async driver may be the store's own cancellation."""
     try:
         yield
     except OutboxStoreError as error:

@@ -25,6 +25,11 @@ _Field: TypeAlias = "attrs.Attribute[Any]"
 
 MUTABLE_COLLECTIONS = (list, dict, set, bytearray, collections.deque)
 
+SUBCLASS_ADVICE = (
+    "map_aggregate does not map subclasses, so keep what differs in a field of one class, such as "
+    "a union of frozen classes, or use SQLAlchemy's map_imperatively"
+)
+
 _CONSTRUCTOR = "__pragmatic_ddd_constructor__"
 _DATACLASS_FIELDS = "__dataclass_fields__"  # dataclasses.fields() would omit each InitVar
 
@@ -188,11 +193,8 @@ def _construct_unmapped_subclass(
     try:
         function(instance, *args, **kwargs)
     except AttributeError as error:
-        raise TypeError(
-            f"{type(instance).__qualname__} is a subclass of a mapped class, but map_aggregate "
-            "does not map subclasses: keep what differs in a field of one class, such as a union "
-            "of frozen classes, or map both with SQLAlchemy's map_imperatively"
-        ) from error
+        name = type(instance).__qualname__
+        raise TypeError(f"{name} is a subclass of a mapped class: {SUBCLASS_ADVICE}") from error
 
 
 def _extends_construction(cls: type[Any], base: type[Any]) -> bool:

@@ -27,7 +27,7 @@ _RETRY_SECONDS = 0.05
 class IConnectionHolder(Protocol):
     """Keeps connections that it can do without."""
 
-    def give_way(self) -> bool:
+    def close_spare_connections(self) -> bool:
         """Begin to close them, from any thread. Return whether there were any."""
 
 
@@ -46,14 +46,14 @@ class Shortage:
         return monotonic() - self._refused_at < _LASTS_SECONDS
 
     def add_holder(self, holder: IConnectionHolder) -> None:
-        """Ask this holder to give way, for as long as it exists."""
+        """Include this holder in each refusal, for as long as it exists."""
         self._holders[holder] = None
 
     def note_refusal(self) -> None:
-        """Have all holders give way."""
+        """Have all holders close their spare connections."""
         self._refused_at = monotonic()
         for reference in self._holders.keyrefs():
-            if (holder := reference()) is not None and holder.give_way():
+            if (holder := reference()) is not None and holder.close_spare_connections():
                 self._freed_at = monotonic()
 
     def connect(self, connect: Callable[[], T]) -> T:

@@ -108,7 +108,7 @@ class StorePool:
             cleaner.join(_JOIN_SECONDS)  # it may be closing a connection on the event loop
         self._thread.stop()
 
-    def give_way(self) -> bool:
+    def close_spare_connections(self) -> bool:
         """Close the idle connections but one; see ``shortages``."""
         return self._close_removed(ShrinkingPool.remove_extra)
 

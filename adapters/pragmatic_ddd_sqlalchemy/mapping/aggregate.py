@@ -9,7 +9,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot, Entity
-from pragmatic_ddd.domain.constructors import watch_subclasses
+from pragmatic_ddd.domain.constructors import SUBCLASS_ADVICE, watch_subclasses
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
 from pragmatic_ddd_sqlalchemy.mapping.assigned_types import assigned_type
 from pragmatic_ddd_sqlalchemy.mapping.child_fields import (
@@ -31,11 +31,6 @@ from pragmatic_ddd_sqlalchemy.session.unmapped_fields import (
     unmapped_attributes,
 )
 from pragmatic_ddd_sqlalchemy.warn_once import warn_once
-
-_NO_SUBCLASSES = (
-    "map_aggregate does not map subclasses, so keep what differs in a field of one class, such as "
-    "a union of frozen classes, or use SQLAlchemy's map_imperatively"
-)
 
 
 def map_aggregate(
@@ -80,7 +75,7 @@ def map_aggregate(
     if unused := [child for child in children if child not in plan.child_fields]:
         name = unused[0].__name__
         if issubclass(unused[0], tuple(plan.child_fields)):
-            raise TypeError(f"children has {name} and its base class: {_NO_SUBCLASSES}")
+            raise TypeError(f"children has {name} and its base class: {SUBCLASS_ADVICE}")
         raise TypeError(
             f"children has {name}, but no field of {root.__name__} or its children holds it: "
             f"annotate one as list[{name}] or as {name} | None"
@@ -192,7 +187,7 @@ class _Plan:
             if subclasses := [cls.__name__ for cls in self.tables if issubclass(cls, child)]:
                 raise TypeError(
                     f"{path} holds {child.__name__}, but children has its subclass "
-                    f"{subclasses[0]}: {_NO_SUBCLASSES}"
+                    f"{subclasses[0]}: {SUBCLASS_ADVICE}"
                 )
             raise TypeError(
                 f"{path} would not be stored: pass children={{{child.__name__}: table}}"
@@ -242,7 +237,7 @@ def _check_mappable(cls: object, table: sa.Table, base: type) -> None:
         raise TypeError(f"expected a subclass of {base.__name__}, got {safe_repr(cls)}")
     check_type(f"the table of {cls.__name__}", table, sa.Table)
     if mapped := [owner.__name__ for owner in cls.__mro__ if "__mapper__" in vars(owner)]:
-        fix = "map each class once" if mapped[0] == cls.__name__ else _NO_SUBCLASSES
+        fix = "map each class once" if mapped[0] == cls.__name__ else SUBCLASS_ADVICE
         raise TypeError(f"{mapped[0]} is already mapped: {fix}")
     if not table.primary_key.columns:
         raise TypeError(f"{table.name} needs a primary key: pass primary_key=True for its id")

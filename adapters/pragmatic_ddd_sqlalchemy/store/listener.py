@@ -34,7 +34,7 @@ _logger = logging.getLogger(__name__)
 _PROBE_AFTER_SECONDS = 30.0
 _PROBE_TIMEOUT_SECONDS = 10.0
 # It grows, so that a server that stays near its limit rarely has to refuse a handler again.
-_ABSENCE = Backoff(base=dt.timedelta(minutes=2), cap=dt.timedelta(hours=1))
+_PAUSE_BACKOFF = Backoff(base=dt.timedelta(minutes=2), cap=dt.timedelta(hours=1))
 
 
 @attrs.define(eq=False)
@@ -48,7 +48,7 @@ class Listener:
         wake: Called after notifications for the relays, and after each connect because some may
             have been missed.
         is_optional: Whether the user has not asked for it. It then logs no warning, does not
-            listen behind a pooler, and gives way when connections run out.
+            listen behind a pooler, and disconnects when connections run out.
     """
 
     engine: sa.Engine
@@ -58,7 +58,7 @@ class Listener:
     is_optional: bool = attrs.field(default=False, kw_only=True)
     _receiver: IReceiver | None = attrs.field(default=None, init=False)
     _is_stopping: bool = attrs.field(default=False, init=False)
-    _is_giving_way: bool = attrs.field(default=False, init=False)
+    _is_pausing: bool = attrs.field(default=False, init=False)
     _wake_up: WakeUp = attrs.field(factory=WakeUp, init=False)
     _failures: Failures = attrs.field(init=False)
     _thread: JoinableThread = attrs.field(init=False)
@@ -84,21 +84,21 @@ class Listener:
         self._thread.join(CLOSE_SECONDS)  # a thread that is still connecting ends by itself
         self.notifier.close()
 
-    def give_way(self) -> bool:
+    def close_spare_connections(self) -> bool:
         """Have the thread close its connection, and only poll for a while; see ``shortages``."""
         receiver = self._receiver
         if receiver is None or self._is_leaving:
             return False
-        self._is_giving_way = True
+        self._is_pausing = True
         receiver.interrupt()
         return True
 
     @property
     def _is_leaving(self) -> bool:
-        return self._is_stopping or self._is_giving_way
+        return self._is_stopping or self._is_pausing
 
     def _run(self) -> None:
-        absences = 0
+        pauses = 0
         with contextlib.closing(StorePool(self.engine, is_separate=True)) as pool:
             while not self._is_stopping:
                 try:
@@ -106,16 +106,16 @@ class Listener:
                 except Exception as error:  # noqa: BLE001  # the thread's outermost frame
                     if not self._is_leaving:
                         self._wake_up.sleep(self._failures.record(error))
-                if self._is_giving_way:
-                    absences += 1
-                    self._stay_away(_ABSENCE.delay(absences).total_seconds())
+                if self._is_pausing:
+                    pauses += 1
+                    self._pause(_PAUSE_BACKOFF.delay(pauses).total_seconds())
 
-    def _stay_away(self, seconds: float) -> None:
+    def _pause(self, seconds: float) -> None:
         _logger.info("the database has no free connection, so this process only polls for now")
         self._wake_up.sleep(seconds)
         while shortage_of(self.engine).is_current and not self._is_stopping:
             self._wake_up.sleep(seconds)
-        self._is_giving_way = False
+        self._is_pausing = False
 
     def _listen(self, engine: sa.Engine) -> None:
         with store_call() as watch, interruptible(engine), contextlib.ExitStack() as stack:

@@ -101,7 +101,7 @@ def test_the_listener_gives_way_and_returns_when_the_shortage_is_over(
     database, limited, new_engine, monkeypatch, caplog
 ):
     moment = dt.timedelta(milliseconds=100)
-    monkeypatch.setattr(listener, "_ABSENCE", Backoff(base=moment, cap=moment))
+    monkeypatch.setattr(listener, "_PAUSE_BACKOFF", Backoff(base=moment, cap=moment))
     url = limited(10)
     engine = new_engine(url)
     worker = an_app(engine, POLLING, roles=["relay", "consume"])
