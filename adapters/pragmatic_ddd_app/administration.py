@@ -7,10 +7,12 @@ from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import (
     ICreatesTopics,
     IHasDeadLetterQueue,
+    ISetsStartPositions,
     IStoresMessages,
 )
 from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.declarations.subscription import subscribed_names
 from pragmatic_ddd_app.registry.durable import local_group
@@ -19,7 +21,8 @@ from pragmatic_ddd_app.wiring.cdc import broker_problem, database_problem, is_in
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
-from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
+from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.operations.jobs.repetition import JobDeclarations
 from pragmatic_ddd_sqlalchemy.operations.resend_review import KnownConsumers, KnownInbox
 from pragmatic_ddd_sqlalchemy.tables import DDL
@@ -42,6 +45,10 @@ class Administration:
         if self.wiring.messaging.group is not None and offers(manager, IHasDeadLetterQueue):
             return ConsumerDeadLetters(manager.dead_letter_queue())
         return None
+
+    def operations(self) -> OutboxOperations:
+        names = DeclaredNames.of(self.wiring.messaging.events)
+        return OutboxOperations(self.wiring.store, consumers=self.consumers, is_job=names.is_job)
 
     def subscribers(self) -> SubscriberOperations:
         store, manager = self.wiring.store, self.wiring.messaging.inspected
@@ -88,7 +95,7 @@ class Administration:
                 subscription.name for subscription in self.subscriptions.of_event(job)
             ],
             is_latest_only=lambda job: any(
-                subscription.options.latest_only
+                subscription.options.latest_only or subscription.cron_ticks
                 for subscription in self.subscriptions.of_event(job)
             ),
             has_broker=self.wiring.messaging.has_broker,
@@ -102,11 +109,30 @@ class Administration:
     def create_topics(self, options: TopicOptions) -> list[SetupResult]:
         messaging, store = self.wiring.messaging, self.wiring.store
         manager = messaging.administrator(consumes=bool(self.subscriptions.declared))
+        if options.start_from is not None:
+            _check_start_from(
+                manager, has_group=bool(messaging.group and self.subscriptions.declared)
+            )
         results: list[SetupResult] = []
         if offers(manager, ICreatesTopics):
             topics = self.subscriptions.topics(["consume"], published=True)
             results += manager.create_topics(topics, options)
+        if options.start_from is not None and offers(manager, ISetsStartPositions):
+            consumed = self.subscriptions.topics(["consume"], published=False)
+            results += manager.set_start_positions(consumed, options)
         is_possible = not (database_problem(store) or broker_problem(messaging.inspected))
         if is_possible and is_in_use(store, self.wiring.settings):
             results += self.wiring.connector().create_topics(options)
         return results
+
+
+def _check_start_from(manager: object, *, has_group: bool) -> None:
+    option = "--from (start_from in Python)"
+    if not offers(manager, ISetsStartPositions):
+        problem = (
+            f"{option} applies only to RocketMQ; on Kafka, set kafka.auto-offset-reset, and on "
+            "Redis, redis.new-group-starts-at"
+        )
+        raise ConfigurationError([problem])
+    if not has_group:
+        raise ConfigurationError([f"{option} needs an application with a group and subscribers"])

@@ -38,7 +38,7 @@ def doctor(
     ] = None,
     roles: Annotated[
         str | None,
-        typer.Option(help="Check the tables and grants of these comma-separated roles."),
+        typer.Option(help="Check only these comma-separated roles, instead of all."),
     ] = None,
     long_transaction: Annotated[
         str, typer.Option(metavar="DURATION", help="Report transactions open for this long.")
@@ -103,6 +103,8 @@ def _results(
 ) -> list[CheckResult]:
     if target.app is not None:
         with _decoding_bar() as on_progress:
+            if roles is None:
+                return target.app._check_all_roles(skip, threshold, on_progress)  # noqa: SLF001
             return target.app.run_checks(
                 roles=roles, skip=skip, long_transaction=threshold, on_progress=on_progress
             )

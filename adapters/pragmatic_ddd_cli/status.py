@@ -88,6 +88,7 @@ def status(
     is_stuck = any(
         subscriber.failed
         or subscriber.keeps_failing
+        or subscriber.is_stalled
         or subscriber.unserved
         or subscriber.withdrawn
         or subscriber.state != "active"

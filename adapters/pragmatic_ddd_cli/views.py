@@ -90,6 +90,7 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
         "oldest_in_outbox_seconds": round(status.oldest_in_outbox_age.total_seconds(), 3),
         "has_worker": status.has_worker,
         "suspects": list(status.suspects),
+        "stalled": status.is_stalled,
     }
 
 
@@ -164,6 +165,8 @@ def _state(status: SubscriberStatus) -> str:
         state += f" by {', '.join(status.withdrawn)}"
     if not status.has_worker and activity not in ("no_worker", "unserved"):
         state += "; no worker"
+    if status.is_stalled:
+        state += "; work is due, but nothing has succeeded for 5 min"
     if status.suspects:
         state += f"; events suspected of crashing a worker: {len(status.suspects)}"
     if status.consecutive_failures:

@@ -74,7 +74,7 @@ class ClaimedDelivery:
         attempts: The failures that count toward the limit.
         failures: All failures.
         takeovers: How often a claim on it has expired, or was released after an interrupted call.
-            It also fences the previous owners.
+            It also fences the previous owners. A successor can inherit it, with ``crashes``.
         crashes: How often a claim expired after ``mark_started``. A shutdown, an outage, a
             replay and a call that ends with a result reset it.
     """
@@ -217,6 +217,10 @@ class ClaimRequest:
         ticks_only: Pairs of such a name and a schedule. Of a name that is listed here, only the
             ticks of those schedules are superseded.
         fair_by: The header whose values take turns. Without it, the oldest queues come first.
+        schedules: The cron jobs that it runs. A tick supersedes those of its schedule under any
+            name, even one that is not in ``dependencies``.
+        never_ticks: The names that are exempt from that, because they are not jobs. A recurring
+            event can have the key of a cron job.
     """
 
     subscriber: str
@@ -227,6 +231,8 @@ class ClaimRequest:
     latest_only: Collection[str] = ()
     ticks_only: Collection[tuple[str, str]] = ()
     fair_by: str | None = None
+    schedules: Collection[str] = ()
+    never_ticks: Collection[str] = ()
 
 
 @attrs.frozen(kw_only=True)

@@ -69,7 +69,7 @@ class CronJob(RecurringEvent):
             )
 
     def _keyed(self, event: DomainEvent) -> DomainEvent:
-        # A tick replaces only its own class, so a dead letter of another one would block it.
+        # Only the subscribers of the first tick's class know the schedule, and replace its ticks.
         if event.event_type != self.event_type:
             raise self._error(
                 f"expected {self.event_type} for every tick, got {event.event_type}: declare one "

@@ -48,7 +48,7 @@ from pragmatic_ddd_app.doctor.subscriber_checks import (
 from pragmatic_ddd_app.handlers.durable import DurableHandlers
 from pragmatic_ddd_app.registry.format_checks import java_warnings
 from pragmatic_ddd_app.service_scope import SINGLETON_PROBLEM, SingletonCheck
-from pragmatic_ddd_app.wiring.arguments import checked_roles
+from pragmatic_ddd_app.wiring.arguments import ALL_ROLES, checked_roles
 from pragmatic_ddd_app.wiring.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.retention import InboxConfig
@@ -407,6 +407,32 @@ class ApplicationChecks:
             has_custom_serializer=type(self.messaging.serializer) is not OrjsonEventSerializer,
         )
         return check.problems()
+
+
+def check_all_roles(
+    administration: Administration,
+    skip: Collection[str],
+    long_transaction: dt.timedelta,
+    on_progress: Callable[[int, int], object] | None,
+) -> list[CheckResult]:
+    """Check every role, because a worker takes its roles from the command line.
+
+    It may also have its own accounts and settings, so a check that fails only for the roles that
+    the application lacks gives warnings.
+    """
+    results = ApplicationChecks(administration, ALL_ROLES, long_transaction, on_progress).run(skip)
+    failed = {result.check for result in results if result.status == "error"}
+    if not failed or administration.wiring.roles == set(ALL_ROLES):
+        return results
+    passed = set(CHECKS) - failed - {"broker"}  # skipping the broker would skip the topics
+    own = ApplicationChecks(administration, None, long_transaction, None).run({*skip, *passed})
+    confirmed = {result.check for result in own if result.status == "error"}
+    return [result if result.check in confirmed else _as_warnings(result) for result in results]
+
+
+def _as_warnings(result: CheckResult) -> CheckResult:
+    findings = (attrs.evolve(finding, severity=Severity.WARNING) for finding in result.findings)
+    return attrs.evolve(result, findings=tuple(findings))
 
 
 def _with_command(finding: Finding) -> Finding:

@@ -20,6 +20,7 @@ from pragmatic_ddd.application.durable.subscribers import (
     DurableSubscriber,
     ThreadWorkers,
 )
+from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import ConcurrencyError, SubscriptionError
 from pragmatic_ddd.ports import OutboxMessage, message_headers
 from pragmatic_ddd_app.declarations.read_model_effects import check_writes
@@ -119,6 +120,7 @@ class DurableHandlers:
             is_ordered=subscription.options.ordered,
             latest_only=subscription.options.latest_only,
             cron_ticks=subscription.cron_ticks,
+            takes_jobs=any(issubclass(event, Job) for event in subscription.event_types),
             conflicts=(ConcurrencyError, StaleDataError),  # from the commit, or an earlier flush
             uses_loop=stages.uses_loop,
             has_inbox=stages.inbox is not None,

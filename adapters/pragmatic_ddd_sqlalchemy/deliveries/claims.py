@@ -9,6 +9,7 @@ as the evidence of crashes, unless an outage or a shutdown explains the expiry.
 """
 
 import datetime as dt
+import functools
 import logging
 import math
 from collections.abc import Mapping, Sequence
@@ -221,7 +222,8 @@ class Claimer:
         return attrs.evolve(claim, is_paused=True)
 
     def _claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
-        may_unblock_more = self._superseder.unblock(connection, group, request)
+        recover = functools.partial(self._without_expired, connection, group, request)
+        may_unblock_more = self._superseder.unblock(connection, group, request, recover)
         if request.fair_by is not None:
             is_complete = self._extend_line(connection, group, request)
             if self._lines.delays_claim(request.subscriber, group.now, is_complete=is_complete):

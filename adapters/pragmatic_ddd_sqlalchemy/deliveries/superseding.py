@@ -9,22 +9,26 @@ which is then later than its ``created_at``, records this for all processes.
 
 Queues are served in the order of their due times. A successor that can start is therefore due since
 the earliest event that it replaces, or each new event would send its aggregate to the back.
+
+A successor also inherits the crashes of what it replaces, and so continues their isolation. The
+delivery with which that ends is not superseded: it blocks its queue until an operator acts.
 """
 
 import datetime as dt
 import json
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.durable.isolation import MAX_ISOLATED_CRASHES
 from pragmatic_ddd.application.events.wire_format import occurred_at_in
 from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH, OCCURRED_AT
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
-from pragmatic_ddd_sqlalchemy.backends.selection import force_index
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, force_index
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import (
@@ -33,7 +37,12 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     QueueRow,
     StoredTime,
 )
-from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, STATUS_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.durable.tables import (
+    QUEUE_INDEX,
+    STATUS_INDEX,
+    DurableTables,
+    hashed_key,
+)
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
 from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
@@ -48,6 +57,7 @@ _PAYLOAD_START_LENGTH = 4096  # as far as occurred_at_in searches
 # A stored format: see ADR 0040.
 _SUPERSEDED_BY = "latest_only: superseded by event "
 _BLOCKING = (DeliveryStatus.RETRYING.value, DeliveryStatus.FAILED.value)
+_TICKS = frozenset[str]()  # stands for all event names, since a queue has only one schedule
 
 
 class _CandidateColumns(DeliveryReference):
@@ -56,6 +66,8 @@ class _CandidateColumns(DeliveryReference):
     event_index: int
     headers: str | None
     status: str
+    takeovers: int
+    is_started: int
     last_error: str | None
     created_at: StoredTime
     status_at: StoredTime
@@ -64,11 +76,12 @@ class _CandidateColumns(DeliveryReference):
 
 class _CandidateRow(_CandidateColumns):
     payload_start: str | None
+    is_tick: bool
 
 
 class _BlockedQueue(NamedTuple):
     key: str
-    head_id: int
+    head_id: int  # or its negated position, which is never an id
     tail: int
 
 
@@ -87,6 +100,15 @@ class _Candidate:
     @property
     def is_replacement(self) -> bool:
         return self.is_pending and utc(self.row["status_at"]) > utc(self.row["created_at"])
+
+    @property
+    def is_poison(self) -> bool:
+        return self.row["is_started"] > MAX_ISOLATED_CRASHES
+
+    @property
+    def may_have_crashed(self) -> bool:
+        """Whether no call has ended since an interruption. The first has no recorded start."""
+        return bool(self.row["is_started"] or (self.is_pending and self.row["takeovers"]))
 
     def is_older_than(self, other: "_Candidate") -> bool:
         if self.position and other.position:
@@ -125,6 +147,7 @@ class Superseder:
         self._skip = deliveries.update("status seq status_at last_error")
         self._mark_replacement = deliveries.update("status_at")
         self._set_due_time = deliveries.update("due_at")
+        self._set_crashes = deliveries.update("takeovers is_started")
         # By subscriber. Examining these again would fill every step, and starve the other queues.
         self._without_successor: dict[str, set[_BlockedQueue]] = {}
 
@@ -133,12 +156,23 @@ class Superseder:
         examined = self._without_successor.get(request.subscriber, set())
         return bool(self._blocked(connection, group, request) - examined)
 
-    def unblock(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
-        """Skip superseded retries and dead letters. Return whether to call it again at once."""
+    def unblock(
+        self,
+        connection: sa.Connection,
+        group: Group,
+        request: ClaimRequest,
+        recover: Callable[[list[QueueRow]], object],
+    ) -> bool:
+        """Skip what no claim would reach. Return whether to call it again at once.
+
+        ``recover`` gets the locked queues whose lease has expired.
+        """
         blocked = self._blocked(connection, group, request)
         examined = blocked & self._without_successor.get(request.subscriber, set())
         keys = [queue.key for queue in blocked - examined]
         locked, _ = self._queues.lock(connection, keys[:_STEP_QUEUES])
+        expired = [queue for queue in locked.values() if _has_expired(queue, group.now)]
+        recover(expired)
         unclaimed = {key: queue for key, queue in locked.items() if not queue["claim_token"]}
         step = self._plan(connection, group, request, unclaimed.values())
         # Only unchanged queues are remembered, because the transaction may be rolled back.
@@ -147,7 +181,7 @@ class Superseder:
         examined |= {queue for queue in blocked if queue.key in unchanged}
         self._without_successor[request.subscriber] = examined
         changed = self._apply(connection, group, request, step)
-        return bool(changed or unchanged)
+        return bool(changed or unchanged or expired)
 
     def skip_in(
         self,
@@ -170,7 +204,10 @@ class Superseder:
     def _blocked(
         self, connection: sa.Connection, group: Group, request: ClaimRequest
     ) -> set[_BlockedQueue]:
-        """Return the queues in which a delivery waits behind a retry or a dead letter."""
+        """Return the queues in which a delivery waits behind one that cannot be claimed.
+
+        That is a retry, a dead letter, or a tick of a class that the subscriber no longer takes.
+        """
         if not request.latest_only:
             return set()
         delivery = self._tables.deliveries.c
@@ -189,7 +226,20 @@ class Superseder:
             tail > delivery.seq + 1,
         )
         query = force_index(query, self._tables.deliveries, STATUS_INDEX)
-        return {_BlockedQueue(*row) for row in connection.execute(query)}
+        if not request.schedules:
+            return {_BlockedQueue(*row) for row in connection.execute(query)}
+        keys = [
+            hashed_key(group.name, request.subscriber, TICK_AGGREGATE_TYPE, schedule)
+            for schedule in sorted(request.schedules)
+        ]
+        now = backend_of(connection.dialect).operations.comparable_time(group.now)
+        with_former_class = sa.select(queue.queue_key, -queue.head, queue.tail).where(
+            queue.queue_key.in_(keys),
+            queue.event_type.not_in(sorted(request.dependencies)),
+            queue.due_at <= now,
+            queue.tail > queue.head + 1,
+        )
+        return {_BlockedQueue(*row) for row in connection.execute(query.union(with_former_class))}
 
     def _plan(
         self,
@@ -230,7 +280,9 @@ class Superseder:
         payload_start = sa.func.substr(table.c.payload, 1, _PAYLOAD_START_LENGTH)
         query = (
             sa.select(
-                *table.c[column_names(_CandidateColumns)], payload_start.label("payload_start")
+                *table.c[column_names(_CandidateColumns)],
+                payload_start.label("payload_start"),
+                _is_tick(table, request).label("is_tick"),
             )
             .where(
                 table.c.queue_key == queue["queue_key"],
@@ -243,18 +295,19 @@ class Superseder:
         query = force_index(query, table, QUEUE_INDEX)
         rows = as_rows(_CandidateRow, connection.execute(query))
         dependent_ids = (
-            row["message_id"] for row in rows if request.dependencies[row["event_type"]]
+            row["message_id"] for row in rows if request.dependencies.get(row["event_type"])
         )
         unfinished = self._queues.unfinished(connection, group.name, dependent_ids)
         candidates = []
         for row in rows:
             event_type = row["event_type"]
-            dependencies = request.dependencies[event_type]
+            dependencies = request.dependencies.get(event_type, ())
             is_waiting = any((row["message_id"], name) in unfinished for name in dependencies)
+            names = frozenset(self._event_names.get(event_type, [event_type]))
             candidates.append(
                 _Candidate(
                     row=row,
-                    event_names=frozenset(self._event_names.get(event_type, [event_type])),
+                    event_names=_TICKS if row["is_tick"] else names,
                     position=_position_of(row),
                     occurred_at=_time_of(row),
                     can_start=not is_waiting and utc(row["due_at"]) <= group.now,
@@ -297,6 +350,8 @@ class Superseder:
             if successor.row["id"] in locked
         ]
         self._set_due_time.execute(connection, due_times)
+        crashes = _inherited_crashes(skipped, step.successors)
+        self._set_crashes.execute(connection, [row for row in crashes if row["id"] in locked])
         changed = {candidate.row["queue_key"] for candidate in skipped}
         to_wake = set()
         if dependents := group.dependents().get(request.subscriber):
@@ -336,17 +391,41 @@ def own_error(last_error: str | None) -> str:
 def _can_be_superseded(deliveries: sa.Table, request: ClaimRequest) -> sa.ColumnElement[bool]:
     """An enqueued job must run, even if it has the class and the key of a cron job."""
     unrestricted = set(request.latest_only) - {job_name for job_name, _ in request.ticks_only}
-    conditions = [
-        sa.and_(
-            deliveries.c.event_type == job_name,
-            deliveries.c.aggregate_type == TICK_AGGREGATE_TYPE,
-            deliveries.c.aggregate_id == schedule,
-        )
-        for job_name, schedule in sorted(request.ticks_only)
+    is_tick = _is_tick(deliveries, request)
+    return is_tick | deliveries.c.event_type.in_(sorted(unrestricted)) if unrestricted else is_tick
+
+
+def _is_tick(deliveries: sa.Table, request: ClaimRequest) -> sa.ColumnElement[bool]:
+    if not request.schedules:
+        return sa.false()
+    return sa.and_(
+        deliveries.c.aggregate_type == TICK_AGGREGATE_TYPE,
+        deliveries.c.aggregate_id.in_(sorted(request.schedules)),
+        *(deliveries.c.event_type != name for name in sorted(request.never_ticks)),
+    )
+
+
+def _has_expired(queue: QueueRow, now: dt.datetime) -> bool:
+    return bool(queue["claim_token"]) and utc(queue["due_at"] or now) <= now
+
+
+def _inherited_crashes(
+    skipped: Sequence[_Candidate], successors: Mapping[_Candidate, _Candidate]
+) -> list[dict[str, int]]:
+    """Return the new counts of successors. Only a delivery with a takeover records its start."""
+    rows: dict[_Candidate, list[_CandidateRow]] = {}
+    for candidate in skipped:
+        if candidate.may_have_crashed:
+            successor = successors[candidate]
+            rows.setdefault(successor, [successor.row]).append(candidate.row)
+    return [
+        {
+            "id": successor.row["id"],
+            "takeovers": max(row["takeovers"] for row in related),
+            "is_started": max(row["is_started"] for row in related),
+        }
+        for successor, related in rows.items()
     ]
-    if unrestricted:
-        conditions.append(deliveries.c.event_type.in_(sorted(unrestricted)))
-    return sa.or_(*conditions)
 
 
 def _inherited_due_times(
@@ -371,6 +450,8 @@ def _successors(
     successors = {}
     kept: dict[frozenset[str], list[_Candidate]] = {}
     for candidate in reversed(candidates):
+        if candidate.is_poison:
+            continue
         stored_later = kept.setdefault(candidate.event_names, [])
         needs_start = candidate.is_pending and candidate.event_names in replaced_types
         for later in stored_later:

@@ -25,6 +25,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import (
 )
 from pragmatic_ddd_sqlalchemy.errors import is_denied
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate, held_aggregates
+from pragmatic_ddd_sqlalchemy.operations.stalls import StallCheck
 from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, recent_rate, unsent_by_name
 from pragmatic_ddd_sqlalchemy.operations.throttling import is_waiting_for_turn, last_turns
 from pragmatic_ddd_sqlalchemy.read_models.states import (
@@ -64,6 +65,8 @@ class SubscriberStatus(SubscriberBacklog):
             Its first registration counts as serving it, even by a process that only writes.
         suspects: The ids of the held events that are suspected of crashing their workers,
             including those not in ``held``.
+        is_stalled: Whether work has been due for five minutes, and a worker has run in that time
+            without any success. A pause, a rate limit or a call of that length excuses this.
     """
 
     handled_per_second: float
@@ -79,6 +82,7 @@ class SubscriberStatus(SubscriberBacklog):
     oldest_in_outbox_age: dt.timedelta = dt.timedelta()
     has_worker: bool = attrs.field()
     suspects: tuple[str, ...] = ()
+    is_stalled: bool = False
 
     @has_worker.default
     def _is_served(self) -> bool:
@@ -121,7 +125,7 @@ class SubscriberStatus(SubscriberBacklog):
             return "no_worker"
         has_no_success = not self.handled_per_second
         activities = {
-            "failing": self.keeps_failing or (self.failed and has_no_success),
+            "failing": self.keeps_failing or self.is_stalled or (self.failed and has_no_success),
             "slow": any(aggregate.is_slow for aggregate in self.held),
             "building": self.build_progress,
             "retrying": (self.retrying or self.consecutive_failures) and has_no_success,
@@ -242,8 +246,15 @@ def subscriber_statuses(
                 )
             in_outbox = [unsent[event_type] for event_type, _ in ages if event_type in unsent]
             first_stored_at = min([group.now, *(rows.first_stored_at for rows in in_outbox)])
+            adjusted = backlog if read_model is None else read_model.adjust(backlog)
+            is_stalled = StallCheck(connection, sql, group, outbox).is_stalled(
+                pending_age=adjusted.oldest_pending_age,
+                outbox_age=group.now - first_stored_at,
+                held=held,
+                has_rate_limit=backlog.name in turns,
+            )
             yield SubscriberStatus(
-                **attrs.asdict(backlog if read_model is None else read_model.adjust(backlog)),
+                **attrs.asdict(adjusted),
                 read_model=read_model,
                 handled_per_second=recent_rate(connection, done, group.now),
                 pause_error=error,
@@ -257,6 +268,7 @@ def subscriber_statuses(
                 oldest_in_outbox_age=group.now - first_stored_at,
                 has_worker=_has_worker(dict(ages), held),
                 suspects=tuple(aggregate.message_id for aggregate in held if aggregate.is_suspect),
+                is_stalled=is_stalled,
             )
 
 

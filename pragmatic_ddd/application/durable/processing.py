@@ -680,11 +680,12 @@ class _Attempt:
             is_first = delivery.attempts == _QUIET_CONFLICTS
             if delivery.attempts < _QUIET_CONFLICTS:
                 retry_level = logging.INFO
-        if is_dead and self.handler.is_cron_tick(message):
+        is_replaceable = is_dead and not is_poison(delivery)
+        if is_replaceable and self.handler.is_cron_tick(message):
             outcome = "dead-lettered it; the next tick replaces it"
         elif is_dead and self.handler.is_independent(message):
             outcome = "dead-lettered it; it needs a replay or skip"
-        elif is_dead and self.handler.latest_only:
+        elif is_replaceable and self.handler.latest_only:
             outcome = "dead-lettered it; a later event of the same type supersedes it"
         elif is_dead:
             outcome = "dead-lettered it; later events of its aggregate wait for a replay or skip"

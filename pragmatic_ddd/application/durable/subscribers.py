@@ -85,6 +85,7 @@ class DurableHandler:
         is_ordered: Whether the events of an aggregate wait for each other.
         latest_only: Whether a later event of the same type and aggregate supersedes an event.
         cron_ticks: The job names and schedules whose ticks are superseded even without that.
+        takes_jobs: Whether it takes a job, which may be the former class of a cron job.
         conflicts: The errors of a call that has lost to a concurrent transaction.
         uses_loop: Whether its calls run on the event loop, at least in part.
         has_inbox: Whether a transaction of its own records the event.
@@ -102,6 +103,7 @@ class DurableHandler:
     is_ordered: bool = True
     latest_only: bool = False
     cron_ticks: frozenset[tuple[str, str]] = frozenset()
+    takes_jobs: bool = False
     conflicts: tuple[type[Exception], ...] = ()
     uses_loop: bool = False
     has_inbox: bool = False
@@ -154,6 +156,8 @@ class DurableSubscriber:
             if not handler.latest_only
             for tick in handler.cron_ticks
         }
+        schedules = {name for handler in self.handlers.values() for _, name in handler.cron_ticks}
+        never_ticks = [name for name, handler in self.handlers.items() if not handler.takes_jobs]
         return ClaimRequest(
             subscriber=self.name,
             dependencies={name: handler.depends_on for name, handler in self.handlers.items()},
@@ -163,4 +167,6 @@ class DurableSubscriber:
             latest_only=latest_only | {name for name, _ in ticks_only},
             ticks_only=ticks_only,
             fair_by=self.fair_by,
+            schedules=schedules,
+            never_ticks=never_ticks if schedules else (),
         )

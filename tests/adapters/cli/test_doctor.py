@@ -7,6 +7,7 @@ import types
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
 
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy import metadata
@@ -76,10 +77,10 @@ def test_an_event_that_the_code_cannot_decode_stops_a_deploy(cli, store, module,
 def test_the_lag_of_the_group_is_listed_for_each_topic(cli, store, monkeypatch, topic, group):
     engine = sa.create_engine(store.engine.url, poolclass=sa.NullPool)
     arguments = {"broker": servers.redis_url(), "topic": topic, "group": group}
-    app = an_app(engine, metadata=sa.MetaData(), **arguments)
+    app = an_app(engine, metadata=sa.MetaData(), roles="write", **arguments)
     app.subscriber("packing", event_type=Paid)(lambda _: None)
     monkeypatch.setitem(sys.modules, "lagging", types.SimpleNamespace(app=app))
-    app.start()  # creates the group
+    app.start(roles="consume")  # creates the group
     app.shutdown()
     app.start(roles="write")
     app.event_manager.publish_all([Paid(aggregate_id=1, cents=cents) for cents in (1, 2)])
@@ -91,6 +92,36 @@ def test_the_lag_of_the_group_is_listed_for_each_topic(cli, store, monkeypatch, 
     (lag,) = report["consumer_lag"]
     assert (lag["topic"], lag["messages"]) == (topic, 2)
     assert lag["oldest_seconds"] >= 0
+    assert "skipped  consumer-lag" in cli("doctor --roles write --app lagging:app").out
+
+
+@pytest.mark.parametrize(
+    ("missing", "option", "expected"),
+    [
+        ("inbox_message", "", "warning"),
+        ("inbox_message", "--roles consume", "error"),
+        ("inbox_message", "--roles write", "ok"),
+        ("outbox_message", "", "error"),
+    ],
+)
+def test_a_role_that_only_a_worker_takes_gets_warnings(
+    cli, tmp_path, monkeypatch, *, missing, option, expected
+):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/own.db", poolclass=sa.NullPool)
+    tables = sa.MetaData()
+    app = an_app(engine, metadata=tables, roles=[])
+
+    @app.subscriber("packing", inbox=True)
+    def pack(event: Paid, session: orm.Session): ...
+
+    tables.create_all(engine)
+    tables.tables[missing].drop(engine)
+    monkeypatch.setitem(sys.modules, "web", types.SimpleNamespace(app=app))
+
+    result = cli(f"doctor --json --app web:app {option}")
+
+    schema, *_ = json.loads(result.out)["checks"]
+    assert (schema["status"], result.code) == (expected, expected == "error")
 
 
 @pytest.mark.service("rabbitmq")

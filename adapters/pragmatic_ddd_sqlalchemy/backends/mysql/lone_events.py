@@ -50,6 +50,8 @@ class LoneEvents:
             "latest_only",
             "ticks_only",
             "fair_by",
+            "schedules",
+            "never_ticks",
         }
     )
 

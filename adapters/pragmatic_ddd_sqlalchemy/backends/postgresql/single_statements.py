@@ -97,6 +97,8 @@ class SingleStatements:
             "latest_only",
             "ticks_only",
             "fair_by",
+            "schedules",
+            "never_ticks",
         }
     )
     claim_fields = frozenset({"subscriber", "dependencies", "limit", "concurrency", "held"})

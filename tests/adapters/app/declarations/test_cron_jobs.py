@@ -14,6 +14,7 @@ from tests.adapters.orjson.test_job_payloads import NAIVE, Changes, Update
 from tests.adapters.sqlalchemy.deliveries.test_option_pairs import DEPENDENCY, OPTIONS
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
+    PATIENCE,
     Note,
     Step,
     an_app,
@@ -137,6 +138,55 @@ def test_only_the_ticks_of_one_cron_job_replace_each_other(new_engine, database)
         tester.advance(DAY, raise_errors=False)
 
     assert sorted(notes(database)) == ["first", "instance", "late", "second", "tick"]
+
+
+@pytest.mark.parametrize("latest_only", [False, True])
+@pytest.mark.parametrize("keeps_class", [False, True])
+def test_a_dead_tick_is_replaced_after_its_class_has_changed(
+    new_engine, database, keeps_class, latest_only
+):
+    old = an_app(new_engine(), POLLING, routers=[new_router([True])])
+    old.cron("nightly", DAILY, Sweep)
+    with old:
+        fire(old)
+        eventually(lambda: statuses(database) == ["FAILED"])
+    with database.begin() as connection:
+        connection.execute(sa.text("DELETE FROM durable_timer"))
+
+    received = []
+    routers = [new_router([True])] if keeps_class else []
+    new = an_app(new_engine(), POLLING, events=[Update], routers=routers)
+    new.subscriber("sweep", event_type=Update, latest_only=latest_only)(received.append)
+    new.cron("nightly", DAILY, Update(changes=Changes()))
+    with new:
+        fire(new)
+        eventually(lambda: statuses(database) == ["SKIPPED", "DONE"])
+    assert len(received) == 1
+
+
+def test_a_tick_does_not_replace_a_recurring_event_with_its_key(new_engine, database):
+    app = an_app(new_engine(), routers=[new_router()])
+    app.subscriber("sweep", event_type=Step, retry=ONCE)(lambda _: 1 / 0)
+    app.cron("nightly", DAILY, Sweep)
+    app.recurring("report", DAILY, event=Step(aggregate_id="nightly", label=""))
+
+    with OutboxTester(app) as tester:
+        tester.advance(2 * DAY, raise_errors=False)
+        assert states(database, "event_type = 'durable.step'") == [("FAILED", 1), ("PENDING", 0)]
+
+
+def test_only_the_latest_tick_can_be_run_again(new_engine, database):
+    app = an_app(new_engine(), POLLING, routers=[new_router()])
+    app.cron("nightly", DAILY, Sweep)
+    with app:
+        for _ in range(2):
+            fire(app)
+            assert app.wait_until_idle(PATIENCE)
+        (first,), (last,) = rows(database, "SELECT message_id FROM durable_delivery ORDER BY id")
+
+        with pytest.raises(SubscriptionError, match=f"replace the later job {last}"):
+            app.jobs.run_again(first, by="ann")
+        assert app.jobs.run_again(last, by="ann")
 
 
 @pytest.mark.parametrize("option", ALLOWED_OPTIONS)
