@@ -9,10 +9,13 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
 from tests import servers
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.kafka.shop import eventually, unique
+from tests.adapters.rocketmq.earlier_events import queues as queues_in
+from tests.adapters.rocketmq.earlier_events import wait_until_stored
 from tests.services import remoting
 from tests.services.admin import create_topic
 from tests.services.port import Port
@@ -41,10 +44,12 @@ def shop(tmp_path, monkeypatch, cli):
             engine, metadata=metadata, events=[Paid], broker=broker, settings=settings, **names
         )
         metadata.create_all(engine)
+        shop.billed = []
         if consumes:
 
             @shop.app.subscriber("bill")
-            def bill(event: Paid): ...
+            def bill(event: Paid):
+                shop.billed.append(event.aggregate_version)
 
     def create(options=""):
         code, output, _ = attrs.astuple(cli(f"topics create --app shop:app --json {options}"))
@@ -139,6 +144,73 @@ def test_options_that_do_not_fit_rocketmq_create_nothing(shop, cli, option, prob
     assert set(shop.create("--dry-run").values()) == {"missing"}
 
 
+def pay(shop, version):
+    with shop.app.session() as session, session.begin():
+        event = Paid(aggregate_id="order-1").placed_at(version, 0)
+        shop.app.outbox.recorder(session).record("shop.order", "order-1", event)
+
+
+@pytest.mark.service("rocketmq")
+@pytest.mark.parametrize(
+    ("start", "other", "billed"), [("now", "start", [3]), ("start", "now", [1, 2, 3])]
+)
+def test_from_sets_where_a_new_group_begins_and_never_moves_it(shop, start, other, billed):
+    name_server = servers.rocketmq_name_server()
+    shop.on(f"rocketmq://{name_server}", **{"rocketmq.sender": "builtin"})
+    create_topic(shop.topic, 2)
+
+    def publish(*versions):
+        shop.app.start(roles=["relay"])
+        for version in versions:
+            pay(shop, version)
+        wait_until_stored(name_server, shop.topic, versions[-1])
+        shop.app.shutdown()
+
+    def positions():
+        return [queue.position_of(shop.group) for queue in queues_in(name_server, shop.topic)]
+
+    publish(1, 2)
+    assert shop.create(f"--from {start} --dry-run")[shop.topic] == "missing"
+    assert positions() == [None, None]
+    assert shop.create(f"--from {start}")[shop.topic] == "created"
+    assert "2 earlier events" in shop.details[shop.topic]
+    stored = positions()
+    publish(3)
+
+    for option in (start, other):
+        assert shop.create(f"--from {option}")[shop.topic] == "exists"
+    assert positions() == stored
+    assert sum(stored) == 3 - len(billed)
+    with shop.app:
+        eventually(lambda: 3 in shop.billed)
+    assert shop.billed == billed
+
+
+@pytest.mark.service("rocketmq")
+def test_from_now_skips_no_event_of_an_added_queue(shop):
+    name_server = servers.rocketmq_name_server()
+    shop.on(f"rocketmq://{name_server}")
+    assert shop.create("--from now --queues 1")[shop.topic] == "created"
+    set_queues(broker_port(), shop.topic)
+    eventually(lambda: len(queues_in(name_server, shop.topic)) == 2)
+    added = queues_in(name_server, shop.topic)[1]
+    added.append(b"{}", {})
+
+    assert shop.create("--from now")[shop.topic] == "differs"
+    assert added.position_of(shop.group) is None
+
+
+@pytest.mark.parametrize(
+    ("scheme", "consumes", "problem"),
+    [(None, True, "only to RocketMQ"), ("rocketmq", False, "a group and subscribers")],
+)
+def test_from_is_rejected_before_a_broker_is_contacted(shop, cli, scheme, consumes, problem):
+    with Port.kept() as closed:
+        shop.on(scheme and f"{scheme}://{closed.address}", consumes=consumes)
+
+        cli("topics create --app shop:app --from now").assert_error(2, problem)
+
+
 def test_it_is_an_error_if_no_name_server_is_reachable(shop, cli):
     with Port.kept() as closed:
         shop.on(f"rocketmq://{closed.address}")
@@ -201,6 +273,8 @@ def test_kafka_gets_its_topics_once(shop):
     names = [shop.topic, shop.letters, f"{shop.group}-delay"]
 
     assert "`pragmatic-ddd topics create`" in topic_findings(shop.app)[0].fix
+    with pytest.raises(ConfigurationError, match=r"kafka\.auto-offset-reset"):
+        shop.app.create_topics(start_from="now")
     assert shop.create("--replication 3") == dict.fromkeys(names, "failed")
     assert shop.create("--dry-run") == dict.fromkeys(names, "missing")
     assert shop.create("--partitions 2") == dict.fromkeys(names, "created")
@@ -226,7 +300,8 @@ def test_invalid_arguments_are_usage_errors(cli, options):
 
 
 @pytest.mark.parametrize(
-    "arguments", [{"queues": 0}, {"replication": True}, {"broker_names": "broker-a"}]
+    "arguments",
+    [{"queues": 0}, {"replication": True}, {"broker_names": "broker-a"}, {"start_from": "end"}],
 )
 def test_invalid_arguments_are_named(shop, arguments):
     shop.on(None)

@@ -48,7 +48,7 @@ def test_a_new_group_receives_all_events_of_a_recent_topic():
     assert re.search(f"INFO.*{report}", output)
     assert (finding.severity, finding.check) == ("warning", "topics")
     assert report in finding.problem
-    assert f"-g {group} -t {topic} -s now" in finding.fix
+    assert "`pragmatic-ddd topics create --from now`" in finding.fix
 
 
 def test_doctor_does_not_report_a_topic_that_a_known_group_does_not_consume(topic):

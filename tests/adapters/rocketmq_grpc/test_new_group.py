@@ -5,6 +5,7 @@ import logging
 
 import pytest
 
+from pragmatic_ddd.application.topic_setup import TopicOptions
 from tests import servers
 from tests.adapters.rocketmq.earlier_events import expire_stored_events, queues, wait_until_stored
 from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_group, an_event_manager
@@ -49,6 +50,18 @@ def test_a_new_group_receives_all_events_of_a_recent_topic(topic, caplog):
     assert report in finding.problem
     assert _levels(caplog, report) == ["INFO"]
     assert manager.diagnose([topic]) == []
+
+
+def test_a_group_that_starts_from_now_skips_the_earlier_events(topic):
+    name_server = servers.rocketmq_name_server()
+    _publish(topic, [1, 2])
+    wait_until_stored(name_server, topic, 2)
+    manager = an_event_manager(topic, consumer_group=a_group(), name_server=name_server)
+
+    manager.set_start_positions([topic], TopicOptions(start_from="now"))
+    _publish(topic, [3])
+
+    assert _totals_until_3(manager) == [3]
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry, OutboxMode
-from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE, TimerKind
 from pragmatic_ddd_app import Job, Retry, Router, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
@@ -494,6 +494,35 @@ def test_the_tick_of_a_cron_job_is_cancelled_and_its_schedule_stays(service):
     assert app.jobs.find(report.cancelled[0]).is_job
 
 
+def test_a_replay_by_filter_leaves_out_cancelled_jobs_and_ticks_but_no_event(service, cli):
+    service.router.cron("yearly", "0 0 1 1 *", Newsletter)
+    app = an_app(service.engine, routers=[service.router], events=[Step, Ping])
+    outbox = app.store.table
+    failed, cancelled, tick = service.enqueue(Newsletter(), Newsletter(), Newsletter())
+    ping = Ping(aggregate_id="host")
+    with app.session() as session, session.begin():
+        app.outbox.recorder(session).record("ping", "host", ping)
+    with service.engine.begin() as connection:
+        for message_id, values in {
+            failed: {"status": "FAILED"},
+            cancelled: {"status": "SKIPPED"},
+            tick: {"status": "SKIPPED", "aggregate_type": TICK_AGGREGATE_TYPE, "aggregate_id": "y"},
+            ping.event_id: {"status": "SKIPPED"},
+        }.items():
+            connection.execute(outbox.update().filter_by(message_id=message_id).values(values))
+
+    command = "replay --out-of-order --type cancel.newsletter --dry-run --json --database"
+    without_app = cli(command, service.url)
+    replayed = app.operations.replay(MessageFilter(), out_of_order=True)
+    app.store.close()
+
+    assert without_app.json["skipped_jobs"] == 1
+    assert "not included: 1 cancelled or skipped job;" in without_app.err
+    assert replayed == 2
+    skipped = rows(service.engine, "SELECT message_id FROM outbox_message WHERE status = 'SKIPPED'")
+    assert sorted(skipped) == sorted([(cancelled,), (tick,)])
+
+
 def test_a_resend_runs_no_cancelled_job_but_a_replay_out_of_order_does(service):
     service.enqueue(Newsletter(label="stored"))
     service.relay()
@@ -518,7 +547,7 @@ def test_the_command_counts_asks_and_reports(service, cli):
     done = cli(command, "--json", "--database", service.url, typed="y\n")
 
     assert (dry_run.code, dry_run.out) == (0, "would cancel 2 jobs\n")
-    assert "Cancel 2 jobs? [y/N]" in declined.err
+    assert "selected: 2 cancel.newsletter\nCancel 2 jobs? [y/N]" in declined.err
     assert done.code == 1
     assert f"error: not cancelled: {sent}: sent to the broker" in done.err
     result = json.loads(done.out)

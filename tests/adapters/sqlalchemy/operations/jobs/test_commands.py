@@ -1,10 +1,11 @@
-"""``list``, ``show`` and ``run-again``."""
+"""``list``, ``show``, ``run-again``, and the names that ``cancel`` selects."""
 
 import pytest
 
 from pragmatic_ddd_sqlalchemy.operations.jobs import search
-from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, change
+from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, change, on_postgresql
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
+from tests.databases import user_with
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
@@ -101,12 +102,13 @@ def test_run_again_names_the_subscribers_and_asks(run, receipts):
     run(f"run-again {job_id} --database {receipts.app.engine.url}").assert_error(1, "pass --app")
 
 
-def test_a_subscribers_rows_are_listed_and_shown_without_the_outbox(run, receipts):
+def test_a_subscribers_rows_are_listed_and_shown_without_the_outbox(run, receipts, request):
     """A consumer's database user needs no privilege on it."""
     failed = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=-1))
     blocked = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=2))
     receipts.work()
     receipts.app.store.table.drop(receipts.app.engine)
+    request.addfinalizer(lambda: receipts.app.store.table.create(receipts.app.engine))
 
     listed = run("list --subscriber mail --json").json["messages"]
     shown = run(f"show {blocked} --subscriber mail --json").json
@@ -117,3 +119,47 @@ def test_a_subscribers_rows_are_listed_and_shown_without_the_outbox(run, receipt
     ]
     assert (shown["status"], shown["fields"]["order_id"]) == ("PENDING", 2)
     run("show unknown").assert_error(1, "outbox_message does not exist")
+
+
+@on_postgresql
+def test_a_user_who_may_read_only_the_outbox_is_warned(run, receipts):
+    job_id = receipts.enqueue(SendReceipt(order_id=7))
+    warning = "warning: this user may not read the tables of durable subscribers"
+
+    with user_with(receipts.app.engine, "SELECT ON outbox_message") as url:
+        for command in (f"show {job_id}", "show unknown", "list", "list --field order_id=8"):
+            assert run(command, "--database", url).err.count(warning) == 1
+
+    assert run(f"show {job_id}").err == ""
+
+
+@pytest.fixture
+def three_names(receipts):
+    """A timer and an outbox row under the job's name, its alias and another service's name."""
+    for name in ("shop.mail-receipt", "billing.charge", "shop.send-receipt"):
+        receipts.enqueue(SendReceipt(order_id=1))
+        receipts.enqueue(SendReceipt(order_id=2), after=HOUR)
+        with receipts.app.engine.begin() as connection:
+            for table in (receipts.app.store.table, TABLES.timers):
+                renaming = table.update().filter_by(event_type="shop.send-receipt")
+                connection.execute(renaming.values(event_type=name, aggregate_type=name))
+
+
+@pytest.mark.usefixtures("three_names")
+def test_cancel_selects_the_applications_names_and_aliases(run, receipts):
+    def selected(*options):
+        return run("cancel --reason mistake --dry-run --json", *options).json["selected"]
+
+    own = {"shop.mail-receipt": 2, "shop.send-receipt": 2}
+    assert selected("--since", "1h") == selected("--type", "shop.send-receipt") == own
+    assert selected("--type", "shop.mail-receipt") == {"shop.mail-receipt": 2}
+    assert selected("--all", "--database", str(receipts.app.engine.url)) == own | {
+        "billing.charge": 2
+    }
+
+    result = run("cancel --all --reason mistake", typed="y")
+
+    assert (result.code, result.out) == (0, "cancelled 4 jobs\n")
+    assert "not included: 2 billing.charge, which the application does not declare" in result.err
+    assert "selected: 2 shop.mail-receipt, 2 shop.send-receipt\nCancel 4 jobs?" in result.err
+    assert run("cancel --type billing.charge --reason gone --yes").out == "cancelled 2 jobs\n"

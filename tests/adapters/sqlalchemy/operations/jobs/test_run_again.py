@@ -67,6 +67,47 @@ def test_with_latest_only_a_copy_cannot_replace_a_later_job(receipts):
     assert receipts.jobs._review_run_again(first_id) == ["audit", "index", "mail"]
 
 
+def purge_outbox(receipts):
+    with receipts.app.engine.begin() as connection:
+        connection.execute(receipts.app.store.table.delete())
+
+
+def test_a_cancelled_job_runs_again_from_its_delivery_once_the_outbox_is_purged(receipts):
+    receipts.closed_mailboxes.update([7, 8])
+    done = receipts.enqueue(SendReceipt(order_id=1))
+    cancelled = receipts.enqueue(SendReceipt(order_id=7), headers={"tenant": "acme"})
+    erased = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=8))
+    receipts.work()
+    purge_outbox(receipts)
+    receipts.jobs.cancel([cancelled, erased], by="ann", reason="later")
+    receipts.app.history.erase("shop.send-receipt", "ann", by="ann", reason="request")
+    receipts.closed_mailboxes.clear()
+
+    new_id = receipts.jobs.run_again(cancelled, by="ann")
+    receipts.work()
+
+    job, context = receipts.sent[-1]
+    assert (job.event_id, job.order_id, context.headers["tenant"]) == (new_id, 7, "acme")
+    for message_id in (done, erased):
+        with pytest.raises(SubscriptionError, match="no longer stored"):
+            receipts.jobs.run_again(message_id, by="ann")
+
+
+def test_with_latest_only_a_later_job_counts_although_its_outbox_row_is_purged(receipts):
+    @receipts.app.subscriber("index", latest_only=True)
+    def index(job: SendReceipt):
+        pass
+
+    first_id = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=-1))
+    later_id = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=2))
+    receipts.work()
+    receipts.jobs.cancel([first_id], by="ann", reason="wrong")
+    purge_outbox(receipts)
+
+    with pytest.raises(SubscriptionError, match=f"replace the later job {later_id}"):
+        receipts.jobs.run_again(first_id, by="ann")
+
+
 def test_what_is_not_a_finished_job_is_refused(receipts, database):
     outbox = receipts.app.store.table
     done = receipts.enqueue(SendReceipt(order_id=1))
@@ -83,7 +124,7 @@ def test_what_is_not_a_finished_job_is_refused(receipts, database):
             jobs.run_again(message_id, by="ann")
         return str(raised.value)
 
-    assert f"replay {failed} --subscriber mail" in refusal(failed)
+    assert refusal(failed).endswith(f"replay {failed} --subscriber mail`")
     assert "is waiting" in refusal(waiting)
     assert "only jobs" in refusal(event.message_id)
     assert "erased" in refusal(erased)
