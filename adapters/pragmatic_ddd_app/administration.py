@@ -12,7 +12,10 @@ from pragmatic_ddd.application.capabilities import (
 )
 from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
+from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.declarations.subscription import subscribed_names
 from pragmatic_ddd_app.registry.durable import local_group
@@ -94,12 +97,17 @@ class Administration:
             subscribers_of=lambda job: [
                 subscription.name for subscription in self.subscriptions.of_event(job)
             ],
-            is_latest_only=lambda job: any(
-                subscription.options.latest_only or subscription.cron_ticks
-                for subscription in self.subscriptions.of_event(job)
-            ),
+            is_latest_only=self._is_latest_only,
             has_broker=self.wiring.messaging.has_broker,
         )
+
+    def _is_latest_only(self, job: type[DomainEvent], message: OutboxMessage) -> bool:
+        declared = self.subscriptions.declared
+        schedules = {name for subscription in declared for _, name in subscription.cron_ticks}
+        if message.aggregate_type == TICK_AGGREGATE_TYPE and message.aggregate_id in schedules:
+            return True
+        subscribers = self.subscriptions.of_event(job)
+        return any(subscriber.options.latest_only for subscriber in subscribers)
 
     def timer_rows(self) -> TimerRows:
         if (durable := self.subscriptions.durable) is not None:

@@ -276,7 +276,7 @@ class JobOperations:
             )
         job = self._declarations.job_in(message)  # first, since waiting would not help
         check_finished(view)
-        if view.key is not None and self._declarations.is_latest_only(type(job)):
+        if view.key is not None and self._declarations.is_latest_only(type(job), message):
             self._check_latest(message, entry)
         return self._declarations, message
 
@@ -320,7 +320,7 @@ class JobOperations:
         for later in self.find_all(later_ids).values():
             if later.outcome is not Outcome.CANCELLED:
                 raise SubscriptionError(
-                    f"job {message.message_id} has a subscriber with latest_only, so a copy would "
+                    f"job {message.message_id} is a cron tick or has latest_only, so a copy would "
                     f"replace the later job {later.message_id} with its key: run that one again"
                 )
 

@@ -31,14 +31,14 @@ class JobDeclarations:
         encoding: Reads and writes payloads, which may be encrypted.
         event_classes: The classes of its jobs and of its domain events.
         subscribers_of: Returns the names of all declared subscribers of a class, durable or not.
-        is_latest_only: Returns whether any subscriber of a class has ``latest_only``.
+        is_latest_only: Returns whether a job is a cron tick, or a subscriber has ``latest_only``.
         has_broker: Whether other consumer groups can receive the application's jobs.
     """
 
     encoding: EventEncoding
     event_classes: Iterable[type[DomainEvent]]
     subscribers_of: Callable[[type[DomainEvent]], Collection[str]]
-    is_latest_only: Callable[[type[DomainEvent]], bool]
+    is_latest_only: Callable[[type[DomainEvent], OutboxMessage], bool]
     has_broker: bool
 
     def job_in(self, message: OutboxMessage) -> Job:

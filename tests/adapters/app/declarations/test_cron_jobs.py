@@ -188,6 +188,13 @@ def test_only_the_latest_tick_can_be_run_again(new_engine, database):
             app.jobs.run_again(first, by="ann")
         assert app.jobs.run_again(last, by="ann")
 
+        enqueued = [Sweep(aggregate_id="nightly"), Sweep(aggregate_id="nightly")]
+        with app.session() as session, session.begin():
+            for job in enqueued:
+                enqueue(session, job)
+        assert app.wait_until_idle(PATIENCE)
+        assert app.jobs.run_again(enqueued[0].event_id, by="ann"), "it replaces nothing"
+
 
 @pytest.mark.parametrize("option", ALLOWED_OPTIONS)
 def test_a_failed_tick_is_replaced_with_each_subscriber_option(option, new_engine, database):
