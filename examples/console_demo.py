@@ -95,8 +95,23 @@ def add_failures(app: Application[AsyncEngine]) -> None:
             raise ConnectionRefusedError("the mail server is down for two minutes")
 
 
+def handled_by_billing(app: Application[AsyncEngine]) -> sa.Insert:
+    """Return a statement that records every event in the outbox as handled when it was sent."""
+    outbox = app.store.table.c
+    deliveries = app.subscribers.tables.deliveries
+    constants = {"consumer_group": app.subscribers.group, "subscriber": "billing", "status": "DONE"}
+    unused = {"topic": "", "queue_key": "", "takeovers": 0, "is_started": 0}
+    copied = [column for column in outbox if column.name in deliveries.c]
+    values = {
+        **{column.name: column for column in copied},
+        **{name: sa.literal(value) for name, value in (constants | unused).items()},
+        "status_at": outbox.sent_at,
+    }
+    return deliveries.insert().from_select(list(values), sa.select(*values.values()))
+
+
 async def add_history(app: Application[AsyncEngine]) -> None:
-    """Store orders and backdate their events as sent, so that the charts are not empty."""
+    """Store orders and backdate their events as handled, so that the charts are not empty."""
     async with app.session() as session, session.begin():
         session.add_all(map(new_order, range(HISTORY_ORDERS)))
     outbox, now = app.store.table, dt.datetime.now(dt.UTC).replace(tzinfo=None)
@@ -110,6 +125,7 @@ async def add_history(app: Application[AsyncEngine]) -> None:
     by_id = sa.update(outbox).where(outbox.c.id == sa.bindparam("row"))
     async with app.engine.begin() as connection:
         await connection.execute(by_id, rows)
+        await connection.execute(handled_by_billing(app))
 
 
 async def prepare(app: Application[AsyncEngine]) -> None:

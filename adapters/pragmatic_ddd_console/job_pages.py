@@ -1,6 +1,7 @@
 """The search for jobs and events, and the page of one of them at any stage."""
 
 import re
+from collections.abc import Mapping
 from http import HTTPStatus
 from typing import NamedTuple
 
@@ -10,17 +11,19 @@ from starlette.responses import Response
 
 from pragmatic_ddd.ports import OutboxEntry, OutboxStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_console.permissions import if_permitted
 from pragmatic_ddd_console.rendering import Routes, Visit, checking_input
 from pragmatic_ddd_console.subscriber_pages import SubscriberPages
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import (
     JobOperations,
+    JobPage,
     JobView,
+    MessageFilter,
     OutboxOperations,
     Outcome,
     TimerOperations,
 )
+from pragmatic_ddd_sqlalchemy.operations.jobs.by_outcome import possible_outcomes, search_by_outcome
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import NotCancelled
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
@@ -74,35 +77,50 @@ class JobPages:
         # An id may contain "=" too, so it is tried first.
         if text and self.jobs.find_all([text]):
             return visit.redirect("/message", id=text)
-        if "=" in text:
-            return self._search_fields(visit, text)
-        return self._search_outbox(visit, text)
-
-    def _search_fields(self, visit: Visit, text: str) -> Response:
+        # Released links select by the status in the outbox, which a search by field ignores.
+        status = None if "=" in text else visit.choice("status", list(OutboxStatus))
+        outcome = visit.choice("outcome", list(Outcome))
+        if status == OutboxStatus.FAILED and not visit.query("after"):
+            outcome = Outcome.FAILED
+        where = visit.message_filter(None if outcome else status)
         with checking_input():
-            conditions = filter(str.strip, _BEFORE_CONDITION.split(text))
-            page = self.jobs.search(
-                parse_fields(conditions), visit.message_filter(), after=visit.query("after") or None
-            )
-        return visit.render("field_search", page=page)
+            if "=" in text:
+                fields = parse_fields(filter(str.strip, _BEFORE_CONDITION.split(text)))
+                return self._search_stages(visit, where, fields, outcome)
+            where = attrs.evolve(where, aggregate_id=text or where.aggregate_id)
+            if outcome:
+                return self._search_stages(visit, where, {}, outcome)
+        return self._search_outbox(visit, where, status)
 
-    def _search_outbox(self, visit: Visit, key: str) -> Response:
-        statuses = [str(status) for status in OutboxStatus]
-        status = visit.choice("status", statuses)
+    def _search_stages(
+        self, visit: Visit, where: MessageFilter, fields: Mapping[str, str], outcome: str | None
+    ) -> Response:
+        after = visit.query("after") or None
+        if outcome is None:
+            page = self.jobs.search(fields, where, after=after)
+        else:
+            page = search_by_outcome(self.jobs, Outcome(outcome), where, fields=fields, after=after)
+        return self._list(visit, page, outcome=outcome)
+
+    def _search_outbox(self, visit: Visit, where: MessageFilter, status: str | None) -> Response:
         after_id = visit.number("after")
-        where = visit.message_filter(status)
-        if key:
-            with checking_input():
-                where = attrs.evolve(where, aggregate_id=key)
-        page = self.outbox.search(where, after_id=after_id, newest_first=True)
-        failed = None
-        looks_for_failures = status == OutboxStatus.FAILED or (where.error and not status)
-        if looks_for_failures and after_id is None:
-            of_deliveries = attrs.evolve(where, statuses=())
-            failed = if_permitted(lambda: self.subscribers.dead_letters(of_deliveries))
-        return visit.render(
-            "messages", page=page, status=status, statuses=statuses, failed=failed or []
+        rows = self.outbox.search(where, after_id=after_id, newest_first=True)
+        entries = {entry.message.message_id: entry for entry in rows.entries}
+        jobs = self.jobs.find_all(entries)
+        if where.error and not status and after_id is None:  # a subscriber's is not in the outbox
+            failed = search_by_outcome(self.jobs, Outcome.FAILED, where).jobs
+            jobs = {job.message_id: job for job in failed} | jobs
+        page = JobPage(
+            jobs=tuple(jobs.values()),
+            next_after=None if rows.next_after_id is None else str(rows.next_after_id),
+            stopped_early=False,
+            unreadable=0,
         )
+        return self._list(visit, page, status=status, entries=entries)
+
+    def _list(self, visit: Visit, page: JobPage, **selection: object) -> Response:
+        values = {"outcome": None, "status": None, "entries": {}} | selection
+        return visit.render("messages", page=page, outcomes=possible_outcomes(self.jobs), **values)
 
     def _job(self, visit: Visit) -> Response:
         message_id = visit.query("id")

@@ -1,6 +1,7 @@
 """The pages that read the outbox: overview, waiting work and chain."""
 
 import datetime as dt
+from collections.abc import Sequence
 
 import attrs
 from starlette.responses import Response
@@ -12,7 +13,14 @@ from pragmatic_ddd_console.permissions import if_permitted
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
 from pragmatic_ddd_console.subscriber_pages import SubscriberPages
 from pragmatic_ddd_console.workers import Workers
-from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, TimerOperations
+from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
+from pragmatic_ddd_sqlalchemy.operations import (
+    ActivityInterval,
+    OutboxOperations,
+    SubscriberStatus,
+    TimerOperations,
+)
+from pragmatic_ddd_sqlalchemy.operations.activity import handled_activity
 from pragmatic_ddd_sqlalchemy.operations.history.correlation import find_chain
 
 _WINDOWS = {
@@ -46,11 +54,14 @@ class OutboxPages:
     def _overview(self, visit: Visit) -> Response:
         window = visit.choice("window", _WINDOWS) or "15min"
         status = self.operations.status(limit=5)
-        intervals = self.operations.activity(_WINDOWS[window])
+        subscribers = self.subscribers.readable(1)
+        shows_sent = visit.choice("chart", ["sent"]) is not None
+        intervals = self._activity(_WINDOWS[window], [] if shows_sent else subscribers or [])
         return visit.render(
             "overview",
             status=status,
-            subscribers=self.subscribers.readable(1),
+            subscribers=subscribers,
+            verb="handled" if subscribers and not shows_sent else "sent",
             timers=self.timers and if_permitted(self.timers.backlog),
             uses_cdc=self.operations.store.mode is not OutboxMode.RELAY,
             intervals=intervals,
@@ -59,6 +70,17 @@ class OutboxPages:
             window=window,
             windows=_WINDOWS,
         )
+
+    def _activity(
+        self, window: dt.timedelta, subscribers: Sequence[SubscriberStatus]
+    ) -> tuple[ActivityInterval, ...]:
+        """Return what these subscribers have handled or, without any, what the outbox has sent."""
+        operations = self.subscribers.operations
+        if operations is None or not subscribers:
+            return self.operations.activity(window)
+        tables = operations.tables
+        selected = [SubscriberSql(tables, status.group, status.name) for status in subscribers]
+        return handled_activity(operations.store, selected, window)
 
     def _blocked(self, visit: Visit) -> Response:
         status = self.operations.status(limit=_MAX_BLOCKED)

@@ -16,8 +16,6 @@ from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
-    DeliveryPage,
-    MessageFilter,
     SubscriberOperations,
     SubscriberStatus,
 )
@@ -48,20 +46,6 @@ class SubscriberPages:
     def readable(self, limit: int) -> list[SubscriberStatus] | None:
         """Return the subscribers, or ``None`` if the user may not read their tables."""
         return if_permitted(lambda: self._statuses(limit))
-
-    def dead_letters(self, where: MessageFilter) -> list[tuple[DeliveryOperations, DeliveryPage]]:
-        """Return the newest matching dead letters of each subscriber that has any."""
-        found = []
-        for status in self._statuses(1):
-            if not status.failed:
-                continue
-            subscriber = self.named(status.group, status.name)
-            page = subscriber.search(
-                where, statuses=[DeliveryStatus.FAILED], limit=_MAX_AGGREGATES, newest_first=True
-            )
-            if page.entries:
-                found.append((subscriber, page))
-        return found
 
     def named(self, group: str, name: str) -> DeliveryOperations:
         """Return the operations on one subscriber, or raise ``HTTPException``."""

@@ -34,7 +34,7 @@ _SHARED_COLUMNS = (
     "created_at",
     "due_at",
 )
-_OUTBOX_COLUMNS = (*_SHARED_COLUMNS, "status", "sent_at", "receipt")
+_OUTBOX_COLUMNS = (*_SHARED_COLUMNS, "status", "claimed_at", "sent_at", "receipt")
 _TIMER_COLUMNS = (*_SHARED_COLUMNS, "kind", "outbox")
 _DELIVERY_COLUMNS = (
     *_SHARED_COLUMNS,
@@ -206,7 +206,8 @@ def _of_timer(row: _Row) -> _Publication:
 def _of_outbox_row(row: _Row) -> _Publication:
     stored_at = utc(row.created_at)
     if row.status == OutboxStatus.FAILED:
-        return _Publication(Outcome.FAILED, stored_at, row.last_error)
+        # The outbox does not record when a row failed, only when its last attempt began.
+        return _Publication(Outcome.FAILED, utc(row.claimed_at or row.created_at), row.last_error)
     if row.sent_at is None and row.last_error:
         return _Publication(Outcome.RETRYING, utc(row.due_at), row.last_error)
     if row.sent_at is None or utc(row.sent_at) >= UNCONFIRMED_AT:
@@ -284,5 +285,6 @@ def _view(
         created_at=utc(first.created_at),
         outcome=leading.outcome,
         error=leading.error,
+        at=leading.at,
         subscribers=tuple(sorted(subscribers, key=lambda state: (state.group, state.subscriber))),
     )

@@ -1,21 +1,22 @@
-"""Searches payloads by their fields, without an index and with a limit on the rows that it reads.
+"""Searches jobs and events by field or outcome, with a limit on the rows that it reads.
 
 Each table is read backward along a unique key, in windows that the database filters roughly. The
 exact comparison is made here. A cursor has one position for each table that is not finished.
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
-from pragmatic_ddd.ports.timers import TimerKind
-from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, by_status
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import FieldFilter, document_of
+from pragmatic_ddd_sqlalchemy.operations.jobs.sources import Source, Sources
+from pragmatic_ddd_sqlalchemy.operations.jobs.views import JobView, Outcome
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
@@ -25,27 +26,12 @@ MAX_CANDIDATES = 10_000
 
 _WINDOW_ROWS = 25_000
 _CANDIDATES_PER_FETCH = 200
-_POSITION = re.compile(r"(outbox|delivery):(\d{1,18})?|(timer):([\w-]{1,200})?", re.ASCII)
+_POSITION = re.compile(
+    r"(outbox|unconfirmed|delivery):(\d{1,18})?|(timer):([\w-]{1,200})?", re.ASCII
+)
 
 # The key below which a table has yet to be searched, or None for all of it.
 _Position = int | str | None
-
-
-@attrs.frozen(kw_only=True)
-class _Source:
-    """A table to search.
-
-    Attributes:
-        key: The unique key that orders the search.
-        select: Builds a query on the rows that count toward ``MAX_ROWS``.
-        conditions: Further conditions for these rows.
-    """
-
-    table: sa.Table
-    key: sa.ColumnElement[Any]
-    select: Callable[..., "sa.Select[Any]"] = sa.select
-    conditions: tuple[sa.ColumnElement[bool], ...] = ()
-    is_received: bool = False
 
 
 @attrs.define(kw_only=True)
@@ -55,14 +41,19 @@ class FieldSearch:
     Attributes:
         group: The consumer group, or ``None`` for all.
         is_durable: Whether the durable tables can be read.
+        fields: The values that a payload must have. Only a search by outcome can omit them.
+        outcome: The outcome that a job or event must have.
+        find_all: Reads the outcomes of the candidates.
     """
 
     transactions: StoreTransactions
     timers: TimerRows
     group: str | None
     is_durable: bool
-    fields: FieldFilter
+    fields: FieldFilter | None
     where: MessageFilter
+    outcome: Outcome | None = None
+    find_all: Callable[[Iterable[str]], Mapping[str, JobView]] = lambda _: {}
     next_after: str | None = attrs.field(default=None, init=False)
     stopped_early: bool = attrs.field(default=False, init=False)
     unreadable: int = attrs.field(default=0, init=False)
@@ -96,44 +87,31 @@ class FieldSearch:
         self.stopped_early = bool(unfinished) and len(found) < limit
         return list(found)
 
-    def _sources(self) -> dict[str, _Source]:
-        """Return the tables in the order in which events move, so that none is missed."""
+    def _sources(self) -> dict[str, Source]:
+        sources = Sources(
+            timers=self.timers,
+            dialect=self.transactions.engine.dialect,
+            group=self.group,
+            is_durable=self.is_durable,
+        )
+        if self.fields is not None or self.outcome is None:
+            return sources.with_payloads()
         outbox = self.timers.store.table
-        of_outbox = _Source(table=outbox, key=outbox.c.id)
-        if not self.is_durable:
-            return {"outbox": of_outbox}
-        timers = self.timers.tables.timers
-        deliveries = self.timers.tables.deliveries
-        # "+" keeps the planner from choosing an index that would have to be sorted.
-        is_scheduled_event = (timers.c.kind + "") == TimerKind.EVENT.value
-        is_not_in_outbox = ~sa.exists().where(outbox.c.message_id == deliveries.c.message_id)
-        of_group = [] if self.group is None else [deliveries.c.consumer_group == self.group]
-        return {
-            "timer": _Source(
-                table=timers,
-                key=timers.c.message_id,
-                conditions=(is_scheduled_event, timers.c.outbox == self.timers.outbox),
-            ),
-            "outbox": of_outbox,
-            "delivery": _Source(
-                table=deliveries,
-                key=deliveries.c.id + 0,  # along the primary key, it would read the finished rows
-                select=lambda *columns: by_status(deliveries, UNFINISHED, *columns),
-                conditions=(is_not_in_outbox, *of_group),
-                is_received=True,
-            ),
-        }
+        now = self.transactions.read(lambda connection: database_time(connection, outbox))
+        return sources.with_outcome(self.outcome, self.where, self.timers.clock(now))
 
-    def _scan(self, source: _Source, position: _Position) -> Iterator[tuple[_Position, str | None]]:
+    def _scan(self, source: Source, position: _Position) -> Iterator[tuple[_Position, str | None]]:
         """Yield each position that is reached, with the id of a match. ``None`` is the end."""
         candidates = 0
-        for _ in range(0, MAX_ROWS, _WINDOW_ROWS):
+        for _ in range(0, MAX_ROWS, _WINDOW_ROWS * source.row_cost):
             last_key = self._end_of_window(source, position)
             while True:
                 rows = self._candidates(source, position, last_key)
+                with_outcome = self._with_outcome({row.message_id for row in rows})
                 for key, message_id, payload in rows:
                     position = key
-                    yield key, message_id if self._matches(source, message_id, payload) else None
+                    is_match = self._has_fields(source, message_id, payload)
+                    yield position, message_id if is_match and message_id in with_outcome else None
                 candidates += len(rows)
                 if len(rows) < _CANDIDATES_PER_FETCH:
                     break
@@ -142,24 +120,34 @@ class FieldSearch:
             position = last_key
             yield position, None
 
-    def _end_of_window(self, source: _Source, position: _Position) -> _Position:
+    def _end_of_window(self, source: Source, position: _Position) -> _Position:
         query = _below(source, position, source.key).offset(_WINDOW_ROWS - 1).limit(1)
         last_key: _Position = self.transactions.read(lambda connection: connection.scalar(query))
         return last_key
 
     def _candidates(
-        self, source: _Source, position: _Position, last_key: _Position
+        self, source: Source, position: _Position, last_key: _Position
     ) -> "list[sa.Row[*tuple[Any, ...]]]":
         columns = source.table.c
         filters = FilterSql(source.table, self.transactions.engine.dialect).conditions(self.where)
         query = _below(source, position, source.key, columns.message_id, columns.payload)
-        query = query.where(*source.conditions, *filters, self.fields.candidates(columns.payload))
+        query = query.where(*source.conditions, *filters)
+        if self.fields is not None:
+            query = query.where(self.fields.candidates(columns.payload))
         if last_key is not None:
             query = query.where(source.key >= last_key)
         query = query.limit(_CANDIDATES_PER_FETCH)
         return self.transactions.read(lambda connection: list(connection.execute(query)))
 
-    def _matches(self, source: _Source, message_id: str, payload: str) -> bool:
+    def _with_outcome(self, ids: set[str]) -> set[str]:
+        if self.outcome is None:
+            return ids
+        views = self.find_all(ids).values()
+        return {view.message_id for view in views if view.outcome is self.outcome}
+
+    def _has_fields(self, source: Source, message_id: str, payload: str) -> bool:
+        if self.fields is None:
+            return True
         document = document_of(payload, message_id, is_received=source.is_received)
         if document is None:
             self.unreadable += 1
@@ -180,7 +168,7 @@ def parse_cursor(after: str) -> dict[str, _Position]:
 
 
 def _below(
-    source: _Source, position: _Position, *columns: sa.ColumnElement[Any]
+    source: Source, position: _Position, *columns: sa.ColumnElement[Any]
 ) -> "sa.Select[Any]":
     query = source.select(*columns).order_by(source.key.desc())
     return query if position is None else query.where(source.key < position)

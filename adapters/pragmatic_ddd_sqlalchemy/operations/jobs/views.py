@@ -73,6 +73,7 @@ class JobView:
         outcome: The first ``Outcome`` that applies to a subscriber or to its publication.
         error: The error that belongs to ``outcome``.
         subscribers: The outcomes by group and name.
+        at: The time that belongs to ``outcome``; see ``SubscriberOutcome``.
     """
 
     message_id: str
@@ -85,6 +86,7 @@ class JobView:
     outcome: Outcome
     error: str | None
     subscribers: tuple[SubscriberOutcome, ...]
+    at: dt.datetime | None = None
 
     @property
     def key(self) -> str | None:
@@ -106,7 +108,11 @@ class JobView:
         for state in self.subscribers:
             if state.subscriber == name:
                 return attrs.evolve(
-                    self, outcome=state.outcome, error=state.error, subscribers=(state,)
+                    self,
+                    outcome=state.outcome,
+                    error=state.error,
+                    at=state.at,
+                    subscribers=(state,),
                 )
         return None
 
