@@ -132,7 +132,9 @@ class JobPages:
             )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         entry, timeline = self._outbox_rows(job)
-        has_payload = entry is not None and entry.message.payload != ERASED.encode()
+        message = self._delivered_message(job) if entry is None else entry.message
+        # An erased delivery has no payload, which is read as null.
+        has_payload = message is not None and message.payload not in (ERASED.encode(), b"null")
         timer = None
         if entry is None and self.timers is not None:
             timer = self.timers.find(message_id)
@@ -142,7 +144,7 @@ class JobPages:
             entry=entry,
             timeline=timeline,
             timer=timer,
-            message=self._delivered_message(job) if entry is None else entry.message,
+            message=message,
             result=_RESULTS.get(visit.query("result")),
             can_run_again=self.jobs._can_run_again and has_payload,  # noqa: SLF001
             can_cancel=self.subscribers.operations is not None,

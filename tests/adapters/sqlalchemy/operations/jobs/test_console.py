@@ -83,6 +83,20 @@ def test_an_erased_job_cannot_run_again(receipts):
     assert "Run again" not in visitor.get(f"/message?id={job_id}").text
 
 
+def test_a_cancelled_job_can_run_again_after_the_purge_until_it_is_erased(receipts):
+    job_id = receipts.enqueue(SendReceipt(aggregate_id="ann", order_id=-1))
+    receipts.work()
+    receipts.app.jobs.cancel([job_id], by="ann", reason="no address")
+    with receipts.app.engine.begin() as connection:
+        connection.execute(receipts.app.store.table.delete())
+    visitor = visitor_of(receipts.app)
+    assert "Run again" in visitor.get(f"/message?id={job_id}").text
+
+    receipts.app.history.erase(JOB, "ann", by="ann", reason="request")
+
+    assert "Run again" not in visitor.get(f"/message?id={job_id}").text
+
+
 def test_a_job_has_a_page_without_an_outbox_row(receipts, shop):
     scheduled_id = schedule(receipts, SendReceipt(order_id=7))
     shop.fail("a1")
