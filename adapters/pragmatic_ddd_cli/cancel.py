@@ -1,6 +1,6 @@
 """The ``cancel`` command."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Annotated
 
@@ -77,15 +77,15 @@ def cancel(
         _print_reasons("out of reach at present", report.left, advice if dry_run else {})
         if not (report.matched or report.ignored):
             known_names.mention_for_messages(where, target, target.operations)
-        if cancellation.undeclared:
+        if report.undeclared:
             print_remark(
-                f"not included: {_by_name(cancellation.undeclared)}, which the application does "
+                f"not included: {_by_name(report.undeclared)}, which the application does "
                 "not declare; to cancel such jobs, pass --type NAME"
             )
         if cancellation.selected:
             print_remark(f"selected: {_by_name(cancellation.selected)}")
         details = _as_json(report)
-        details.update(selected=cancellation.selected, undeclared=cancellation.undeclared)
+        details["selected"] = cancellation.selected
 
         def run(advance: Advance) -> int:
             nonlocal report
@@ -118,6 +118,7 @@ def _as_json(report: CancelReport) -> dict[str, object]:
         "left": report.left,
         "ignored": report.ignored,
         "in_doubt": report.in_doubt,
+        "undeclared": report.undeclared,
     }
 
 
@@ -132,7 +133,7 @@ def _print_reasons(
         print_remark(f"{label}: {_listed(ids)}: {reason.description}{fix}")
 
 
-def _by_name(counts: Counter[str]) -> str:
+def _by_name(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
 
 

@@ -144,6 +144,7 @@ class DurableDeliveries:
             engine=self._engine,
             table=self._setup.tables.deliveries,
             complete=self._store.complete_in,
+            recurring_names=self._setup.recurring_names,
         )
         self._subscribers = [self._for_test(subscriber) for subscriber in handlers.build(declared)]
         self._registrations = self._setup.registrations(declared)

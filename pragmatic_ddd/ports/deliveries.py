@@ -219,8 +219,8 @@ class ClaimRequest:
         fair_by: The header whose values take turns. Without it, the oldest queues come first.
         schedules: The cron jobs that it runs. A tick supersedes those of its schedule under any
             name, even one that is not in ``dependencies``.
-        never_ticks: The names that are exempt from that, because they are not jobs. A recurring
-            event can have the key of a cron job.
+        never_ticks: The names that are exempt from that: domain events, and the jobs of
+            ``Application.recurring``. Their key can be the name of a cron job.
     """
 
     subscriber: str

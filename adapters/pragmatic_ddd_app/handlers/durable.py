@@ -7,7 +7,7 @@ has a transaction of its own and drops the repetition after a crash.
 
 import datetime as dt
 import functools
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import Any
 
 import attrs
@@ -55,6 +55,7 @@ class DurableHandlers:
         span: Returns a context manager around a subscriber's call, for tracing.
         default_timeout: The timeout of the handlers that have none.
         ownership: Watches the tables of the application's read models, if it has any.
+        recurring_names: The events of ``Application.recurring``.
         slots: Limits the connections of the handlers. Set by ``build``.
     """
 
@@ -65,6 +66,7 @@ class DurableHandlers:
     span: Span = no_span
     default_timeout: dt.timedelta | None = None
     ownership: TableOwnership | None = None
+    recurring_names: Collection[str] = ()
     slots: ConnectionSlots = attrs.field(init=False)
     _with_session: dict[str, int] = attrs.field(factory=dict, init=False)
 
@@ -85,10 +87,22 @@ class DurableHandlers:
                     concurrency=named[0].options.concurrency,
                     workers=TaskWorkers(self.context.loop) if in_tasks else ThreadWorkers(),
                     fair_by=named[0].options.fair_by,
+                    never_ticks=self._never_ticks(named),
                 )
             )
         self.slots = ConnectionSlots(self.engine, self._with_session)
         return subscribers
+
+    def _never_ticks(self, subscriptions: Sequence[Subscription]) -> set[str]:
+        cron_jobs = {name for subscription in subscriptions for name, _ in subscription.cron_ticks}
+        return {
+            name
+            for subscription in subscriptions
+            for event in subscription.event_types
+            for name in (event.event_type, *event.event_aliases)
+            if name not in cron_jobs
+            and (event.event_type in self.recurring_names or not issubclass(event, Job))
+        }
 
     def _handler(self, subscription: Subscription) -> DurableHandler:
         stages = self.context.stages(subscription, is_durable=True)
@@ -120,7 +134,6 @@ class DurableHandlers:
             is_ordered=subscription.options.ordered,
             latest_only=subscription.options.latest_only,
             cron_ticks=subscription.cron_ticks,
-            takes_jobs=any(issubclass(event, Job) for event in subscription.event_types),
             conflicts=(ConcurrencyError, StaleDataError),  # from the commit, or an earlier flush
             uses_loop=stages.uses_loop,
             has_inbox=stages.inbox is not None,

@@ -5,6 +5,7 @@ outbox table would therefore miss every event that the first one relays. With a 
 receives its own copy of the events, including those that a former group has already handled.
 """
 
+import itertools
 import logging
 import shlex
 from collections.abc import Collection, Iterator
@@ -89,11 +90,8 @@ class GroupCheck:
         self, connection: sa.Connection, others: dict[str, set[Pair]]
     ) -> Iterator[Problem]:
         for group, pairs in others.items():
-            # The plain constructor's group without a broker, whose events the broker never had.
-            if group == self.wiring.store.table.name:
-                continue
             shared = pairs.intersection(self.declared)
-            if not shared or not self._has_finished(connection, group, shared):
+            if not shared or not self._may_be_repeated(connection, group, shared):
                 continue
             problem = (
                 f"group {self.group!r} is new, so it can receive events from the broker that group "
@@ -107,13 +105,18 @@ class GroupCheck:
             )
             yield Problem(problem, fix) if shared == pairs else warning(problem, fix)
 
-    def _has_finished(self, connection: sa.Connection, group: str, pairs: set[Pair]) -> bool:
+    def _may_be_repeated(self, connection: sa.Connection, group: str, pairs: set[Pair]) -> bool:
+        """Return whether another group has finished events that the broker may still have."""
+        # The plain constructor has this group without a broker, and gets another with its first.
+        may_lack_broker = group == self.wiring.store.table.name
+        deliveries = self.tables.deliveries
         # A writer may lack this grant. If it registered the group, the workers would not check it.
-        if if_readable(self.tables.deliveries, connection) is None:
-            return True
-        for name in sorted({subscriber for subscriber, _ in pairs}):
-            finished = SubscriberSql(self.tables, group, name).select(FINISHED, sa.literal(1))
-            if connection.execute(finished.limit(1)).first():
+        if if_readable(deliveries, connection) is None:
+            return not may_lack_broker
+        for name, status in itertools.product(sorted({name for name, _ in pairs}), FINISHED):
+            query = SubscriberSql(self.tables, group, name).select([status], deliveries.c.topic)
+            latest = connection.execute(query.order_by(deliveries.c.status_at.desc()).limit(1))
+            if (row := latest.first()) and (row.topic or not may_lack_broker):
                 return True
         return False
 

@@ -85,6 +85,7 @@ class DurableRuntime:
             complete=self.store.complete_in,
             span=wiring.process_span,
             default_timeout=config.handler_timeout,
+            recurring_names=setup.recurring_names,
             ownership=TableOwnership(wiring, self._read_models) if self._read_models else None,
         )
         selected = subscriptions.run_by(roles, excluded)

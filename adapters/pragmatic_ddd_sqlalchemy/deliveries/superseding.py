@@ -92,6 +92,7 @@ class _Candidate:
     position: tuple[int, int, int] | None
     occurred_at: dt.datetime | None
     can_start: bool
+    is_handled: bool  # false for the former class of a cron job
 
     @property
     def is_pending(self) -> bool:
@@ -102,8 +103,10 @@ class _Candidate:
         return self.is_pending and utc(self.row["status_at"]) > utc(self.row["created_at"])
 
     @property
-    def is_poison(self) -> bool:
-        return self.row["is_started"] > MAX_ISOLATED_CRASHES
+    def needs_operator(self) -> bool:
+        """Whether its crashes have made it a dead letter, or will at its next claim."""
+        is_poison = self.row["is_started"] > MAX_ISOLATED_CRASHES
+        return is_poison and (self.is_handled or self.row["status"] == DeliveryStatus.FAILED.value)
 
     @property
     def may_have_crashed(self) -> bool:
@@ -311,6 +314,7 @@ class Superseder:
                     position=_position_of(row),
                     occurred_at=_time_of(row),
                     can_start=not is_waiting and utc(row["due_at"]) <= group.now,
+                    is_handled=event_type in request.dependencies,
                 )
             )
         return candidates
@@ -450,7 +454,7 @@ def _successors(
     successors = {}
     kept: dict[frozenset[str], list[_Candidate]] = {}
     for candidate in reversed(candidates):
-        if candidate.is_poison:
+        if candidate.needs_operator:
             continue
         stored_later = kept.setdefault(candidate.event_names, [])
         needs_start = candidate.is_pending and candidate.event_names in replaced_types

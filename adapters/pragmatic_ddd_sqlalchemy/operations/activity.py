@@ -70,7 +70,7 @@ class _Series:
         table: Their table.
         rows: Selects their ``id``, ``created_at`` and ``ended_at`` by that index.
         ended_at: The column with that time.
-        values: The values that tell them from the table's other rows.
+        values: The values that distinguish them from the table's other rows.
     """
 
     table: sa.Table

@@ -19,6 +19,7 @@ from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate
 
 STALLED_AFTER = dt.timedelta(minutes=5)
+_MILLISECOND = dt.timedelta(milliseconds=1)
 
 
 @attrs.frozen
@@ -33,20 +34,23 @@ class StallCheck:
     def is_stalled(
         self,
         *,
-        pending_age: dt.timedelta,
+        pending_age: dt.timedelta | None,
         outbox_age: dt.timedelta,
         held: Sequence[HeldAggregate],
         has_rate_limit: bool,
     ) -> bool:
-        """Return the result, given the ages of its oldest pending and unsent events."""
+        """Return the result, given the ages of its oldest unsent and pending events, if any."""
         name = self.sql.name
-        if max(pending_age, outbox_age) <= STALLED_AFTER or not self.group.is_active(name):
+        # That age does not include the longest delay, which may belong to another event name.
+        longest_delay = self.group.longest_delay(name)
+        may_be_overdue = pending_age is not None and pending_age + longest_delay > STALLED_AFTER
+        if not (may_be_overdue or outbox_age > STALLED_AFTER) or not self.group.is_active(name):
             return False
         ages = self.group.times_since_served()
         has_run = any(age < STALLED_AFTER for (served, _), age in ages.items() if served == name)
         if not has_run or any(map(_is_long_call, held)) or self._has_succeeded():
             return False
-        if pending_age > STALLED_AFTER and self._has_overdue(has_rate_limit=has_rate_limit):
+        if may_be_overdue and self._has_overdue(has_rate_limit=has_rate_limit):
             return True
         return outbox_age > STALLED_AFTER and self._is_outbox_idle()
 
@@ -61,7 +65,12 @@ class StallCheck:
         delivery = table.c
         queue = self.sql.tables.queues.c
         since = self._ago(STALLED_AFTER)
-        stored_before = self._ago(STALLED_AFTER + self.group.longest_delay(self.sql.name))
+        stored_before = [
+            (delivery.event_type == row["event_type"])
+            & (delivery.status_at <= self._ago(STALLED_AFTER + row["delay_ms"] * _MILLISECOND))
+            for row in self.group.rows
+            if row["subscriber"] == self.sql.name
+        ]
         is_pending = delivery.status == DeliveryStatus.PENDING.value
         is_next = sa.exists().where(
             queue.queue_key == delivery.queue_key,
@@ -70,7 +79,8 @@ class StallCheck:
         )
         query = self.sql.select([DeliveryStatus.PENDING, DeliveryStatus.RETRYING], delivery.id)
         query = query.where(
-            delivery.status_at <= stored_before,
+            delivery.status_at <= since,
+            sa.or_(*stored_before),
             delivery.due_at <= self._ago(dt.timedelta()),
             is_pending | (delivery.due_at <= since),
             is_next,

@@ -248,7 +248,7 @@ def subscriber_statuses(
             first_stored_at = min([group.now, *(rows.first_stored_at for rows in in_outbox)])
             adjusted = backlog if read_model is None else read_model.adjust(backlog)
             is_stalled = StallCheck(connection, sql, group, outbox).is_stalled(
-                pending_age=adjusted.oldest_pending_age,
+                pending_age=adjusted.oldest_pending_age if backlog.pending else None,
                 outbox_age=group.now - first_stored_at,
                 held=held,
                 has_rate_limit=backlog.name in turns,

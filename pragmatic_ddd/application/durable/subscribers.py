@@ -3,7 +3,7 @@
 import concurrent.futures
 import datetime as dt
 import threading
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from typing import Protocol, TypeVar
 
 import attrs
@@ -85,7 +85,6 @@ class DurableHandler:
         is_ordered: Whether the events of an aggregate wait for each other.
         latest_only: Whether a later event of the same type and aggregate supersedes an event.
         cron_ticks: The job names and schedules whose ticks are superseded even without that.
-        takes_jobs: Whether it takes a job, which may be the former class of a cron job.
         conflicts: The errors of a call that has lost to a concurrent transaction.
         uses_loop: Whether its calls run on the event loop, at least in part.
         has_inbox: Whether a transaction of its own records the event.
@@ -103,7 +102,6 @@ class DurableHandler:
     is_ordered: bool = True
     latest_only: bool = False
     cron_ticks: frozenset[tuple[str, str]] = frozenset()
-    takes_jobs: bool = False
     conflicts: tuple[type[Exception], ...] = ()
     uses_loop: bool = False
     has_inbox: bool = False
@@ -132,6 +130,7 @@ class DurableSubscriber:
         workers: Runs them.
         limiter: Enforces its rate limit, if it has one.
         fair_by: The header whose values take turns, if any.
+        never_ticks: The event names that no cron tick replaces; see ``ClaimRequest``.
         uses_loop: Whether any of its handlers does.
     """
 
@@ -141,6 +140,7 @@ class DurableSubscriber:
     workers: IWorkers = attrs.Factory(ThreadWorkers)
     limiter: IRateLimiter | None = None
     fair_by: str | None = None
+    never_ticks: Collection[str] = ()
     uses_loop: bool = attrs.field(init=False)
 
     @uses_loop.default
@@ -157,7 +157,6 @@ class DurableSubscriber:
             for tick in handler.cron_ticks
         }
         schedules = {name for handler in self.handlers.values() for _, name in handler.cron_ticks}
-        never_ticks = [name for name, handler in self.handlers.items() if not handler.takes_jobs]
         return ClaimRequest(
             subscriber=self.name,
             dependencies={name: handler.depends_on for name, handler in self.handlers.items()},
@@ -168,5 +167,5 @@ class DurableSubscriber:
             ticks_only=ticks_only,
             fair_by=self.fair_by,
             schedules=schedules,
-            never_ticks=never_ticks if schedules else (),
+            never_ticks=self.never_ticks if schedules else (),
         )

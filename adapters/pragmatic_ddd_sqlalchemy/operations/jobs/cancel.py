@@ -65,8 +65,6 @@ class JobCancellation:
 
     Attributes:
         selected: The number of selected jobs under each name.
-        undeclared: Likewise for the jobs that a filter without a name has left out, because the
-            application does not declare them. They may belong to another service.
 
     Raises:
         SubscriptionError: No subscriber has this name, or several groups have one.
@@ -80,7 +78,6 @@ class JobCancellation:
         timers: TimerRows | None = None,
     ) -> None:
         self.selected: Counter[str] = Counter()
-        self.undeclared: Counter[str] = Counter()
         self._store = subscribers.store
         self._tables = subscribers.tables
         self._batch_size = subscribers.batch_size
@@ -121,6 +118,7 @@ class JobCancellation:
         by_key: dict[tuple[str, str], dict[str, tuple[int, int]]] = defaultdict(dict)
         left = {}
         ignored = {}
+        undeclared: Counter[str] = Counter()
         for batch in self._batches(list(dict.fromkeys(ids))):
             found = self._locate(batch)
             for message_id in batch:
@@ -132,7 +130,7 @@ class JobCancellation:
                 elif reason := self._why_ignored(job):
                     ignored[message_id] = reason
                 elif only_declared and job.first["event_type"] not in self._declared.jobs:
-                    self.undeclared[job.first["event_type"]] += 1
+                    undeclared[job.first["event_type"]] += 1
                 else:
                     self.selected[job.first["event_type"]] += 1
                     key = job.first["aggregate_type"], job.first["aggregate_id"]
@@ -146,7 +144,9 @@ class JobCancellation:
             for positions in by_key.values()
             for message_id in sorted(positions, key=positions.__getitem__, reverse=True)
         )
-        self._selection = CancelReport(matched=matched, left=left, ignored=ignored)
+        self._selection = CancelReport(
+            matched=matched, left=left, ignored=ignored, undeclared=dict(undeclared)
+        )
         return self._selection
 
     def run(

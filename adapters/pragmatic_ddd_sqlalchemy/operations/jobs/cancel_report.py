@@ -74,6 +74,8 @@ class CancelReport:
         ignored: Why an id that was given, or that a filter has found, is not in ``matched``.
         in_doubt: The ids in ``cancelled`` whose outbox row had an unconfirmed attempt to publish
             it. If that attempt has reached a broker, the job still runs.
+        undeclared: The number of jobs under each name that a filter has left out, because the
+            application does not declare that name. They may belong to another service.
     """
 
     matched: tuple[str, ...]
@@ -81,3 +83,4 @@ class CancelReport:
     left: Mapping[str, NotCancelled] = attrs.Factory(dict)
     ignored: Mapping[str, NotCancelled] = attrs.Factory(dict)
     in_doubt: tuple[str, ...] = ()
+    undeclared: Mapping[str, int] = attrs.Factory(dict)

@@ -221,6 +221,15 @@ def test_the_plain_constructor_can_still_add_its_first_broker(shop, database):
     assert groups(database) == {"outbox_message", shop.new}
 
 
+@on_redis
+def test_a_group_with_the_name_of_the_outbox_counts_if_it_has_a_broker(shop):
+    with shop.release(None, group="outbox_message") as app:
+        shop.run(app, "through the broker")
+
+    with pytest.raises(ConfigurationError, match="has already handled"):
+        shop.release(None, group=shop.new).start()
+
+
 @on_postgresql
 @pytest.mark.usefixtures("finished_group")
 def test_a_writer_that_cannot_read_deliveries_is_refused_too(shop, database, new_engine):

@@ -49,6 +49,10 @@ class Export(Job, name="loops.export"):
     pass
 
 
+class Bill(Job, name="loops.bill"):
+    pass
+
+
 def claim_next(shop, request):
     """Return the next claim. The ones before it may only recover or skip."""
     for _ in range(3):
@@ -135,6 +139,35 @@ def test_a_waiting_or_crashed_tick_of_a_former_class_is_replaced(shop):
     assert labels(claim_next(shop, CRON)) == "a4"
 
 
+def test_a_former_class_with_five_crashes_passes_them_on(shop):
+    shop.store.register([attrs.evolve(SHIP, event_type="former")])
+    tick(shop, "a1", event_type="former")
+    change(shop.engine, TABLES.deliveries, takeovers=5, is_started=4)
+    tick(shop, "a2")
+
+    (delivery,) = claim_next(shop, CRON)[0].deliveries
+
+    assert (delivery.message.message_id, delivery.crashes) == ("a2", 4)
+
+
+def test_a_recurring_job_with_the_key_of_a_cron_job_is_not_its_tick(new_engine):
+    calls = []
+    app = an_app(new_engine(), POLLING, events=[Export, Bill])
+    app.cron("nightly", DAILY, Export)
+    app.recurring("bill", DAILY, event=lambda _: Bill(aggregate_id="nightly"))
+    app.subscriber("nightly", event_type=Export | Bill)(lambda job: calls.append(type(job)))
+
+    with app:
+        app.subscribers.named("nightly").pause()
+        for timer in sorted(app.timers.search().entries, key=lambda timer: timer.event_type):
+            app.timers.fire([timer.id])
+            assert app.wait_until_idle(PATIENCE)
+        app.subscribers.named("nightly").resume()
+        assert app.wait_until_idle(PATIENCE)
+
+    assert calls == [Bill, Export]
+
+
 def store_old(shop, stored="a1 a2 b1"):
     shop.store.store(events(stored))
     shop.backdate(TABLES.deliveries, "status_at")
@@ -189,6 +222,15 @@ def test_the_check_passes_between_two_runs(shop, cli):
     shop.backdate(TABLES.deliveries, "status_at")
     shop.stop_serving()
     assert not is_stalled(shop), "no worker has run since the work became due"
+
+
+@pytest.mark.parametrize(("delayed", "expected"), [("step", False), ("reminder", True)])
+def test_only_the_events_own_delay_excuses_its_wait(shop, delayed, expected):
+    store_old(shop)
+
+    shop.store.register([attrs.evolve(SHIP, event_type=delayed, delay=dt.timedelta(days=365))])
+
+    assert is_stalled(shop) is expected
 
 
 def test_a_pause_is_not_a_stall(shop):
