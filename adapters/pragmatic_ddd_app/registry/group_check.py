@@ -101,7 +101,8 @@ class GroupCheck:
                 f"if the service or its group was renamed, keep the old group with group={group!r}"
                 f", or stop the service, run {_move_command(group)} and set the new group's "
                 "position on the broker. If this is a second service that should also handle "
-                f"these events, add {group} to durable.served-elsewhere"
+                f"these events, add {group} to durable.served-elsewhere, and give it its own "
+                "outbox table with store= unless both publish to the same topic"
             )
             yield Problem(problem, fix) if shared == pairs else warning(problem, fix)
 

@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.diagnosis import Problem, Severity, counted, warning
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import count_orphans
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.operations.stalls import STALLED_AFTER
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     SERVED_WITHIN,
     SubscriberStatus,
@@ -133,12 +134,21 @@ def _backlog_problems(status: SubscriberStatus) -> Iterator[Problem]:
             f"{_subject(status)} is paused by an operator",
             f"run `pragmatic-ddd subscribers resume {_arguments(status)}`",
         )
+    elif status.is_stalled:
+        yield warning(
+            f"{_subject(status)} has due events and a worker, but nothing has succeeded for "
+            f"{STALLED_AFTER.total_seconds():.0f} s",
+            "find out why its workers restart or its calls fail, for example a lack of memory or "
+            "a failing liveness probe",
+        )
     elif status.oldest_pending_age > _OLD_BACKLOG and status.state == "active":
         yield warning(
             f"{_subject(status)} has {counted(status.pending, 'pending event')}, and the oldest "
             f"has waited for {status.oldest_pending_age.total_seconds():.0f} s",
-            "see what blocks it or its dependencies with `pragmatic-ddd status`; if it is only "
-            "busy, raise its concurrency or batch_size, or add processes",
+            "it waits for its rate limit, so more workers would not help: raise the limit"
+            if status.is_throttled
+            else "see what blocks it or its dependencies with `pragmatic-ddd status`; if it is "
+            "only busy, raise its concurrency or batch_size, or add processes",
         )
 
 

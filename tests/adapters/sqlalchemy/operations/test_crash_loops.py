@@ -187,6 +187,7 @@ def test_the_check_fails_until_old_work_succeeds(shop, cli):
     result = cli("status --check --database", shop.url)
     assert result.code == 1
     assert "failing; work is due, but nothing has succeeded for 5 min" in result.out
+    assert "nothing has succeeded" in cli("doctor --database", shop.url).out
 
     finish(shop.store, [queue])
     assert (
@@ -262,12 +263,13 @@ def test_work_is_not_due_during_a_backoff_or_before_its_dependency(shop):
     assert status_of(shop.app, "mail").is_stalled
 
 
-def test_a_rate_limit_excuses_everything_but_repeated_crashes(shop, rate_limits):
+def test_a_rate_limit_excuses_everything_but_repeated_crashes(shop, rate_limits, cli):
     store_old(shop)
     turn = {"consumer_group": GROUP, "subscriber": "ship", "last_turn_at": dt.datetime.now(dt.UTC)}
     with shop.engine.begin() as connection:
         connection.execute(sa.insert(rate_limits), turn)
     results = [is_stalled(shop)]
+    assert "raise the limit" in cli("doctor --database", shop.url).out
     for _ in range(3):
         assert claim_next(shop, request_for())
         results.append(is_stalled(shop))
