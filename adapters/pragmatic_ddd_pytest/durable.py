@@ -23,7 +23,8 @@ from pragmatic_ddd.application.durable.config import (
     backoff_of,
     is_postponement,
 )
-from pragmatic_ddd.application.durable.processing import DeliveryProcessor, Item
+from pragmatic_ddd.application.durable.outcomes import Item
+from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.subscribers import (
     DurableHandler,
     DurableSubscriber,

@@ -29,7 +29,7 @@ from pragmatic_ddd_app.handlers.concurrency import TaskWorkers
 from pragmatic_ddd_app.handlers.connection_slots import ConnectionSlots
 from pragmatic_ddd_app.handlers.context import HandlerContext, name_in
 from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, DeliveryTransaction, Work
-from pragmatic_ddd_app.handlers.stages import Span, no_span
+from pragmatic_ddd_app.handlers.stages import Span
 from pragmatic_ddd_app.handlers.table_ownership import TableOwnership
 from pragmatic_ddd_app.wiring.arguments import OWN_HEADERS
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import CONNECTION_SLOT, HandlerTransactions
@@ -52,7 +52,7 @@ class DurableHandlers:
         engine: The application's engine.
         table: The deliveries table.
         complete: Marks deliveries as DONE on a connection.
-        span: Returns a context manager around a subscriber's call, for tracing.
+        span: Returns a context manager around a subscriber's call, if tracing is on.
         default_timeout: The timeout of the handlers that have none.
         ownership: Watches the tables of the application's read models, if it has any.
         recurring_names: The events of ``Application.recurring``.
@@ -63,7 +63,7 @@ class DurableHandlers:
     engine: sa.Engine
     table: sa.Table
     complete: Callable[[sa.Connection, Deliveries], None]
-    span: Span = no_span
+    span: Span | None = None
     default_timeout: dt.timedelta | None = None
     ownership: TableOwnership | None = None
     recurring_names: Collection[str] = ()
@@ -119,7 +119,7 @@ class DurableHandlers:
                 stages.inbox = self.context.built_in_inbox(stages, begin)
             else:
                 stages.delivery_transaction = self._transaction(subscription, begin)
-        call = stages.trace
+        call = stages.compose()
         if self.ownership is not None:
             call = functools.partial(self.ownership.watch, subscription.name, call)
         return DurableHandler(

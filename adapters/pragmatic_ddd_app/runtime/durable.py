@@ -83,7 +83,7 @@ class DurableRuntime:
             engine=wiring.engine,
             table=setup.tables.deliveries,
             complete=self.store.complete_in,
-            span=wiring.process_span,
+            span=wiring.process_span(),
             default_timeout=config.handler_timeout,
             recurring_names=setup.recurring_names,
             ownership=TableOwnership(wiring, self._read_models) if self._read_models else None,

@@ -1,7 +1,8 @@
 """Builds an application's outbox from its arguments, without connecting to anything."""
 
+import functools
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, cast
 
 import punq
@@ -148,12 +149,12 @@ class Wiring:
         return manager if self._tracing is None else self._tracing.event_manager(manager)
 
     def process_span(
-        self, subscriber: str, events: Sequence[DomainEvent]
-    ) -> AbstractContextManager[None]:
-        """Return the span around a call of a durable subscriber, if tracing is on."""
+        self,
+    ) -> Callable[[str, Sequence[DomainEvent]], AbstractContextManager[None]] | None:
+        """Return the factory of the spans around durable subscribers' calls, if tracing is on."""
         if self._tracing is None:
-            return nullcontext()
-        return self._tracing.process_span(self.messaging.inspected, subscriber, events)
+            return None
+        return functools.partial(self._tracing.process_span, self.messaging.inspected)
 
     def new_container(self, manager: IEventManager) -> punq.Container:
         """Return a container for the relay and the eager publisher of one start."""

@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
-from pragmatic_ddd.application.durable.processing import Item
+from pragmatic_ddd.application.durable.outcomes import Item
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.ports.deliveries import MAX_CLAIM_BYTES, ClaimedDelivery, ClaimedQueue
 

@@ -5,11 +5,21 @@ import sys
 from collections.abc import Sequence
 from types import FrameType, TracebackType
 
-from pragmatic_ddd.ports.deliveries import ClaimedDelivery
+from pragmatic_ddd.application.durable.isolation import is_poison
+from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
+from pragmatic_ddd.application.durable.outcomes import Failure
+from pragmatic_ddd.application.durable.subscribers import DurableHandler
+from pragmatic_ddd.application.permanent_failures import is_permanent_failure
+from pragmatic_ddd.domain.events import is_default_job_key
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery, DeliveryStatus
 from pragmatic_ddd.ports.message_headers import CORRELATION_ID, MAX_HEADER_LENGTH
 
 # A logger of its own, so that a busy worker can turn off only these lines.
 logger = logging.getLogger(__name__)
+# The documented logger of failures.
+_failure_logger = logging.getLogger("pragmatic_ddd.application.durable.processing")
+
+_QUIET_CONFLICTS = 7  # attempts, which take up to two minutes with the default backoff
 
 
 def log_call(
@@ -27,6 +37,61 @@ def log_call(
         outcome,
         describe_call(first, seconds),
     )
+
+
+def log_failure(
+    subscriber: str, handler: DurableHandler, failure: Failure, tracebacks: LoggedTracebacks
+) -> None:
+    """Log a failure. Only a dead letter and the first failure of a kind have a traceback."""
+    delivery = failure.item.delivery
+    message = delivery.message
+    result = failure.result
+    error = failure.error
+    is_dead = result.status is DeliveryStatus.FAILED
+    is_first = not (delivery.attempts if result.counted else delivery.failures)
+    retry_level = logging.WARNING
+    if result.counted and isinstance(error, handler.conflicts):
+        # A correct subscriber loses some races, so only a lasting conflict needs attention.
+        is_first = delivery.attempts == _QUIET_CONFLICTS
+        if delivery.attempts < _QUIET_CONFLICTS:
+            retry_level = logging.INFO
+    used = f"attempt {delivery.attempts + 1} of {handler.retry.attempts}"
+    used = used if result.counted else "no attempt used"
+    earlier_event = None
+    if is_first and not is_dead:
+        earlier_event = tracebacks.earlier_event(
+            subscriber, error, result.traceback or "", message.message_id
+        )
+    has_traceback = is_dead or (is_first and earlier_event is None)
+    # Without using attempts, it would never be reported as a dead letter.
+    is_stuck = not result.counted and is_permanent_failure(error)
+    _failure_logger.log(
+        logging.ERROR if is_dead or is_stuck else retry_level,
+        "event %s (%s%s): subscriber %r failed and %s (%s): %s%s",
+        message.message_id,
+        message.event_type,
+        "" if is_default_job_key(message.aggregate_id) else f" of {message.aggregate_id!r}",
+        subscriber,
+        _consequence(handler, failure),
+        describe_call(delivery, failure.seconds, used),
+        result.error,
+        f" (same traceback as event {earlier_event})" if earlier_event else "",
+        exc_info=(type(error), error, failure.frames) if has_traceback else None,
+    )
+
+
+def _consequence(handler: DurableHandler, failure: Failure) -> str:
+    delivery = failure.item.delivery
+    if failure.result.status is not DeliveryStatus.FAILED:
+        return f"will retry in {failure.result.retry_in.total_seconds():.1f} s"
+    is_replaceable = not is_poison(delivery)
+    if is_replaceable and handler.is_cron_tick(delivery.message):
+        return "dead-lettered it; the next tick replaces it"
+    if handler.is_independent(delivery.message):
+        return "dead-lettered it; it needs a replay or skip"
+    if is_replaceable and handler.latest_only:
+        return "dead-lettered it; a later event of the same type supersedes it"
+    return "dead-lettered it; later events of its aggregate wait for a replay or skip"
 
 
 def describe_call(delivery: ClaimedDelivery, seconds: float | None, attempt: str = "") -> str:

@@ -11,7 +11,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.deferral import deferrable
-from pragmatic_ddd.application.durable.processing import Item
+from pragmatic_ddd.application.durable.outcomes import Item
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.metrics import (

@@ -1,24 +1,7 @@
-"""One attempt at claimed deliveries: decode, call the handler, and classify a failure.
+"""One attempt at claimed deliveries. ``_Attempt.run`` lists its steps.
 
-::
-
-    failure                                     result         uses an attempt
-    pause_on, an outage                         retry          no
-    RetryLater, an unknown event version        retry          no
-    give_up_on, an invalid payload              dead letter    yes
-    a refused commit, an early commit           dead letter    yes
-    RetryLater(counted=True)                    retry policy   yes
-    any other exception                         retry policy   yes
-    any exception after the shutdown            retry          no
-    no turn in the rate limit, a skip           none           no
-
-The first line and an early commit apply to a whole batch. After any other failure, a batch is split
-in halves until the failing event is alone. A timeout also makes later batches smaller.
-
-A call counts as interrupted from its start, until it succeeds or fails by itself. So the next call
-learns of every other end, even of one that leaves no result.
-
-For events that were running during a crash, see ``isolation``.
+Each step returns an ``Outcome``. ``failure_policy`` has the table of failures, and ``isolation``
+explains how the events that were running during a crash are called.
 """
 
 import asyncio
@@ -31,10 +14,8 @@ import logging
 import threading
 import time
 import traceback
-from collections import Counter
 from collections.abc import Callable, Sequence
-from types import TracebackType
-from typing import NamedTuple
+from typing import TypeAlias
 
 import attrs
 
@@ -42,14 +23,26 @@ from pragmatic_ddd.application.durable import call_log
 from pragmatic_ddd.application.durable.calls import UNDONE_COMMIT, Callback, HandlerCall
 from pragmatic_ddd.application.durable.completions import SharedCompletions
 from pragmatic_ddd.application.durable.config import Retry, RetryLater, is_postponement
+from pragmatic_ddd.application.durable.failure_policy import (
+    DEAD_LETTER,
+    Delay,
+    FailurePolicy,
+    retrying,
+)
 from pragmatic_ddd.application.durable.handler_outages import HandlerOutages
 from pragmatic_ddd.application.durable.isolation import MAX_ISOLATED_CRASHES, Isolation, is_poison
 from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
+from pragmatic_ddd.application.durable.outcomes import (
+    Failure,
+    Item,
+    Outcome,
+    count_as_interrupted,
+    first_of_each_queue,
+)
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import CallSupervisor, WorkerReplaced
 from pragmatic_ddd.application.durable.throttle import Throttle
 from pragmatic_ddd.application.event_origin import with_origin
-from pragmatic_ddd.application.events.consumption import is_unplaced
 from pragmatic_ddd.application.events.decoding_errors import is_invalid_event, outage_behind
 from pragmatic_ddd.application.events.handler_errors import (
     as_failure,
@@ -61,12 +54,10 @@ from pragmatic_ddd.application.inbox.watermark import new_message_id
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
 from pragmatic_ddd.application.metrics import report_throttling, report_timeout
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
+from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.domain.callables import is_true
-from pragmatic_ddd.domain.events import DomainEvent, is_default_job_key
+from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
-    BroadcastSendError,
-    BrokerUnavailableError,
     ClaimLostError,
     EventGapError,
     HandlerTimeoutError,
@@ -76,7 +67,6 @@ from pragmatic_ddd.errors import (
     UnknownEventTypeError,
 )
 from pragmatic_ddd.ports.deliveries import (
-    ClaimedDelivery,
     ClaimedQueue,
     DeliveryResult,
     DeliveryStatus,
@@ -88,10 +78,8 @@ from pragmatic_ddd.ports.serialization import IEventSerializer
 
 _logger = logging.getLogger(__name__)
 
-_QUIET_CONFLICTS = 7  # attempts, which take up to two minutes with the default backoff
-WAIT_BACKOFF = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(seconds=30))
-_MIN_RETRY_LATER = dt.timedelta(milliseconds=10)
-_MAX_PROBE_INTERVAL = dt.timedelta(minutes=1)
+_Events: TypeAlias = dict[Item, DomainEvent]
+
 # An operator can skip the events of an older claim, which is not expected to start further calls.
 _RECHECK_SECONDS = 0.25
 # With an inbox, calls that have their turns could pile up in the wait for a connection.
@@ -101,13 +89,6 @@ _MAX_LOST_TURNS = 3  # so that a busy pool cannot stall an event
 _running: "contextvars.ContextVar[DeliveryProcessor | None]" = contextvars.ContextVar(
     "durable_processor", default=None
 )
-
-
-class Item(NamedTuple):
-    """A delivery in a batch, which has each queue's next deliveries in order."""
-
-    queue: ClaimedQueue
-    delivery: ClaimedDelivery
 
 
 class _NoTurnError(Exception):
@@ -142,7 +123,7 @@ class DeliveryProcessor:
     serializer: IEventSerializer
     metrics: IEventMetrics
     on_failure: Callable[[Item, Exception], None] = lambda *_: None
-    delay: Callable[[Retry | Backoff, int], dt.timedelta] = _delay_with_jitter
+    delay: Delay = _delay_with_jitter
     keeps_tracebacks: bool = False
     call_level: int = logging.DEBUG
     outages: HandlerOutages = attrs.field(factory=HandlerOutages, init=False)
@@ -187,11 +168,12 @@ class DeliveryProcessor:
         throttle = self.throttle_of(subscriber)
         if throttle is not None:
             batch = batch[: throttle.split_size]
-        attempt = _Attempt(self, subscriber, handler, throttle, replace_worker)
+        policy = FailurePolicy(handler.retry, self.delay, self.stopped)
+        attempt = _Attempt(self, subscriber, handler, policy, throttle, replace_worker)
         if is_poison(first.delivery):
-            attempt.fail(first, RuntimeError(_CRASHES), _DEAD_LETTER)
+            attempt.reject_poison(first)
         elif first.delivery.is_suspect:
-            self._run_suspect(attempt, first)
+            attempt.run_in_isolation(first)
         elif first.delivery.takeovers:
             attempt.record_start_and_run(first)
         else:
@@ -199,7 +181,7 @@ class DeliveryProcessor:
         if attempt.is_throttled:
             return True
         if first.queue.is_probe and not attempt.has_called and attempt.pause is None:
-            attempt.pause = _retrying(dt.timedelta())  # probe with the next event
+            attempt.pause = retrying(dt.timedelta())  # probe with the next event
         if attempt.pause is not None or first.queue.is_probe:
             self._set_probe(subscriber, attempt.pause, was_paused=first.queue.is_probe)
         return attempt.pause is not None
@@ -213,17 +195,6 @@ class DeliveryProcessor:
                 name, Throttle(subscriber.limiter, subscriber.workers, report)
             )
         return self._throttles.get(name)
-
-    def _run_suspect(self, attempt: "_Attempt", item: Item) -> None:
-        with self.isolation.turn(attempt.subscriber, item.delivery) as has_turn:
-            if has_turn:
-                attempt.record_start_and_run(item)
-                return
-        busy = RuntimeError(
-            "this event was running when its process crashed. Such events run one at a time, and "
-            "it waits for another"
-        )
-        attempt.fail(item, busy, attempt.waiting(item.delivery))
 
     def _set_probe(
         self, subscriber: DurableSubscriber, pause: DeliveryResult | None, *, was_paused: bool
@@ -247,11 +218,20 @@ class DeliveryProcessor:
 
 @attrs.define(eq=False)
 class _Attempt:
-    """The handling of one batch."""
+    """The handling of one batch, which takes several calls if the batch is split.
+
+    Attributes:
+        pause: The next probe, once an error has paused the subscriber.
+        is_throttled: Whether the rate limit allows no more calls.
+        has_called: Whether the latest call has reached the handler.
+        called_at: When it began, after any wait for the rate limit.
+        saga_key: The saga instance for which it has failed.
+    """
 
     processor: DeliveryProcessor
     subscriber: DurableSubscriber
     handler: DurableHandler
+    policy: FailurePolicy
     throttle: Throttle | None
     replace_worker: Callback
     pause: DeliveryResult | None = None
@@ -261,212 +241,82 @@ class _Attempt:
     called_at: float = 0.0
     saga_key: str | None = None
 
-    def record_start_and_run(self, item: Item) -> None:
-        mark = functools.partial(self.processor.store.mark_started, item.delivery)
-        try:
-            is_held = self.subscriber.workers.blocking(mark)
-        except OutboxStoreError as error:
-            result = self.waiting(item.delivery)
-            self.fail(item, error, result)
-            # The retries after an outage fail here, before the handler can.
-            self.processor.outages.record(self.handler, self.began_at, result.retry_in)
-            return
-        queue = item.queue
-        finished = item.queue.finished
-        if not is_held:
-            queue.deadline = 0.0
-            return
-        self.run([item])
-        if queue.finished == finished and not (queue.result or queue.unmarked or queue.is_revoked):
-            # The next claim would otherwise take the recorded start for a crash.
-            unmark = functools.partial(self.processor.store.unmark_started, item.delivery)
-            try:
-                self.subscriber.workers.blocking(unmark)
-            except OutboxStoreError as error:
-                self.fail(item, error, self.waiting(item.delivery))
-
     def run(self, batch: Sequence[Item]) -> None:
+        """Decode the events, call the handler, classify the result, and apply it."""
         # Decoded for each call, because a failed one may have changed its events.
-        events = self._decode(batch)
+        events, undecodable = self._decode(batch)
+        self._apply(undecodable)
         if not events or self.pause is not None or self.is_throttled:
             return
-        batch = list(events)
+
         started_at = time.monotonic()
         self.called_at = started_at
-        call = HandlerCall(
-            self.handler.timeout,
-            may_repeat=self.throttle is None,
-            subscriber=self.subscriber.name,
-            uses_loop=self.handler.uses_loop,
-        )
-        first = batch[0].delivery
-        was_interrupted = any(item.delivery.takeovers or item.queue.interrupted for item in batch)
-        state = DeliveryState(first.topic, first.attempts + 1, was_interrupted)
-        note_own_end = _begin_call(batch)
+        call = self._new_call()
+        state = _state_of(list(events))
+        earlier_ends = count_as_interrupted(events)
+        result = self._supervise(call, events, state)
+
+        was_interrupted = self._was_interrupted(call, result)
+        if isinstance(result, Exception):
+            outcome = self._after_error(call, events, result)
+        else:
+            outcome = self._after_return(call, list(events), is_marked=result)
+        if not was_interrupted:
+            outcome = attrs.evolve(outcome, restored_ends=earlier_ends)
+        self._apply(outcome)
+
+        if isinstance(result, Exception):
+            self._track_outage(call, result, outcome, started_at)
+            self._release_frames(result)
+        if outcome.to_split:
+            self._run_halves(outcome.to_split)
+
+    def record_start_and_run(self, item: Item) -> None:
+        """Run an event that was interrupted before, so that a crash during this call is counted."""
+        store = self.processor.store
+        queue = item.queue
         try:
-            is_marked = self._supervise(call, events, state)
-        except _NoTurnError:
-            note_own_end()
-            self.is_throttled = True
+            is_held = self.subscriber.workers.blocking(lambda: store.mark_started(item.delivery))
+        except OutboxStoreError as error:
+            failure = self._waiting(item, error)
+            self._apply(Outcome(failures=[failure]))
+            # The retries after an outage fail here, before the handler can.
+            self.processor.outages.record(self.handler, self.began_at, failure.result.retry_in)
             return
-        except BaseException as raised:
-            if isinstance(raised, WorkerReplaced):
-                self._release_frames(raised)
-                raise
-            if is_from_signal(raised):
-                raise
-            error = as_failure(raised)
-        else:
-            if self.has_called:
-                self.processor.outages.clear(self.handler)
-                self.handler.batch_limit.record_success(len(batch), call.share_of_timeout())
-            # A handler may have caught its cancellation, and returned with its work unfinished.
-            if is_marked or call.interruption is None:
-                self._finish(batch, is_marked=is_marked)
-                note_own_end()
+        if not is_held:
+            self._apply(Outcome(lost=[item]))
             return
-        # Outside `except`, or later errors would chain to it.
-        if not isinstance(call.interruption, ClaimLostError):
-            self._after_failed_call(call, events, error, started_at, note_own_end)
-        self._release_frames(error)
+        finished = queue.finished
+        self.run([item])
+        if queue.finished == finished and not (queue.result or queue.unmarked or queue.is_revoked):
+            # The call has left no result, as when the rate limit had no turn for it. The next
+            # claim would find a recorded start without an end, and take it for a crash.
+            try:
+                self.subscriber.workers.blocking(lambda: store.unmark_started(item.delivery))
+            except OutboxStoreError as error:
+                self._apply(Outcome(failures=[self._waiting(item, error)]))
 
-    def _log_call(self, batch: Sequence[Item], outcome: str) -> None:
-        level = self.processor.call_level
-        if call_log.logger.isEnabledFor(level):
-            deliveries = [item.delivery for item in batch]
-            seconds = time.monotonic() - self.called_at
-            call_log.log_call(level, self.subscriber.name, deliveries, outcome, seconds)
-
-    def _release_frames(self, error: BaseException) -> None:
-        if not self.processor.keeps_tracebacks:
-            release_frames(error)
-
-    def _supervise(
-        self, call: HandlerCall, events: dict[Item, DomainEvent], state: DeliveryState
-    ) -> bool:
-        supervisor = self.processor.supervisor
-        function = functools.partial(self._call, call, events, state)
-        queues = {item.queue for item in events}
-        # A suspect's worker holds a lock, so it must not be abandoned with its handler.
-        if self.handler.timeout or next(iter(events)).delivery.is_suspect:
-            return supervisor.run_beside_worker(call, function, queues, self.subscriber)
-        return supervisor.run_in_worker(call, function, queues, self.replace_worker)
-
-    def _after_failed_call(
-        self,
-        call: HandlerCall,
-        events: dict[Item, DomainEvent],
-        error: Exception,
-        started_at: float,
-        note_own_end: Callback,
-    ) -> None:
-        if not (_is_cancellation(error) or self._is_outage_or_shutdown(error)):
-            note_own_end()
-        batch = list(events)
-        if isinstance(error, HandlerTimeoutError):
-            report_timeout(self.processor.metrics, self.subscriber.name)
-            if len(batch) > 1:
-                self._reduce_batch_size(len(batch))
-                if call.is_committing:  # its halves could repeat committed events
-                    error = ClaimLostError(f"the batch may have been committed: {error}")
-        if self.handler.saga_key is not None:
-            with contextlib.suppress(Exception):  # the call has then failed with the same error
-                self.saga_key = str(self.handler.saga_key(events[batch[0]]))
-        self._handle_failed_call(batch, error, call)
-        if isinstance(error, InboxUnavailableError) and (result := batch[0].queue.result):
-            self.processor.outages.record(self.handler, started_at, result.retry_in)
-        else:
-            self.processor.outages.clear(self.handler)
-
-    def _handle_failed_call(
-        self, batch: Sequence[Item], error: Exception, call: HandlerCall
-    ) -> None:
-        """Handle a failure, whose result also depends on what the handler did with its session."""
-        is_committed_early = self._is_committed_early(call, error)
-        if is_committed_early:
-            failure = UnitOfWorkError(describe_early_commit(error_line(error)))
-            failure.__cause__ = error
-            for item in batch:
-                self.fail(item, failure, attrs.evolve(_DEAD_LETTER, is_committed_early=True), call)
-        elif call.commit_refusal is not None and len(batch) == 1:
-            self.fail(batch[0], call.commit_refusal, _DEAD_LETTER, call)
-        elif is_committed_early is None and len(batch) > 1:
-            # Not split, because the halves' results would not have this call's marks.
-            for item in batch:
-                if item.queue.result is None:
-                    self.fail(item, error, self.waiting(item.delivery), call)
-        else:
-            self._handle_failure(batch, error, call)
-
-    def _is_committed_early(self, call: HandlerCall, error: Exception) -> bool | None:
-        """Return whether a failed call's marks are stored, or ``None`` to let the release check."""
-        if not call.open_marks:
-            return False
-        if isinstance(error, InboxUnavailableError) or self.processor.stopped.is_set():
-            return None
-        marked = [mark.delivery for mark in call.open_marks]
-        check = functools.partial(self.processor.store.is_any_done, marked)
-        try:
-            return self.subscriber.workers.blocking(check)
-        except OutboxStoreError as store_error:
-            level = failure_level(store_error, otherwise=logging.DEBUG)
-            _logger.log(level, "cannot check for an early commit: %s", store_error)
-            return None
-
-    def _reduce_batch_size(self, timed_out_size: int) -> None:
-        self.handler.batch_limit.record_timeout(timed_out_size)
-        _logger.warning(
-            "subscriber %r: a batch of %d events has timed out, so this process reduces the batch "
-            "size to %d for a while. If that recurs, lower batch_size or raise timeout",
-            self.subscriber.name,
-            timed_out_size,
-            self.handler.batch_limit.size,
+    def run_in_isolation(self, item: Item) -> None:
+        """Run an event that may crash the process, unless another such event is running."""
+        with self.processor.isolation.turn(self.subscriber, item.delivery) as has_turn:
+            if has_turn:
+                self.record_start_and_run(item)
+                return
+        busy = RuntimeError(
+            "this event was running when its process crashed. Such events run one at a time, and "
+            "it waits for another"
         )
+        self._apply(Outcome(failures=[self._waiting(item, busy)]))
 
-    def fail(
-        self, item: Item, error: Exception, result: DeliveryResult, call: HandlerCall | None = None
-    ) -> None:
-        frames = call_log.from_user_frame(error, call.stack.package if call else "")
-        text = "".join(traceback.format_exception(type(error), error, frames))
-        # A saga notes which event has failed, if that is not the delivered one.
-        notes = getattr(error, "__notes__", ()) if self.saga_key else ()
-        if not result.is_committed_early:
-            notes = (*notes, *_commit_notes(call))
-        marks = call.open_marks if call else ()
-        item.queue.result = attrs.evolve(
-            result,
-            error="; ".join([_stored_error(error), *notes]),
-            traceback=text,
-            is_gap=isinstance(error, EventGapError),
-            crashes=0 if self.has_called else item.delivery.crashes,
-            is_cancelled=_is_cancellation(error),
-            failed_at=time.monotonic(),
-            saga_key=self.saga_key,
-            open_marks=[mark for mark in marks if mark.delivery.queue_key == item.queue.key],
-        )
-        if not is_postponement(error):
-            seconds = None if call is None else time.monotonic() - self.called_at
-            self._report(item.delivery, error, frames, item.queue.result, seconds)
-        elif call is not None:
-            self._log_call([item], f"postponed it by {result.retry_in.total_seconds():.1f} s")
-        self.processor.on_failure(item, error)
+    def reject_poison(self, item: Item) -> None:
+        """Dead-letter an event that has crashed the process in every isolated call."""
+        self._apply(Outcome(failures=[self._failure(item, RuntimeError(_CRASHES), DEAD_LETTER)]))
 
-    def counted(self, delivery: ClaimedDelivery) -> DeliveryResult:
-        """Return the result of a failure that uses an attempt."""
-        attempts = delivery.attempts + 1
-        if attempts >= self.handler.retry.attempts:
-            return _DEAD_LETTER
-        delay = self.processor.delay(self.handler.retry, attempts)
-        return attrs.evolve(_retrying(delay), counted=True)
-
-    def waiting(self, delivery: ClaimedDelivery) -> DeliveryResult:
-        """Return the result of a failure that uses no attempt."""
-        uncounted_failures = delivery.failures - delivery.attempts + 1
-        return _retrying(self.processor.delay(WAIT_BACKOFF, uncounted_failures))
-
-    def _decode(self, batch: Sequence[Item]) -> dict[Item, DomainEvent]:
-        """Return the events of each queue up to its first failure."""
-        events: dict[Item, DomainEvent] = {}
+    def _decode(self, batch: Sequence[Item]) -> tuple[_Events, Outcome]:
+        """Return the events of each queue up to its first failure, and those failures."""
+        events: _Events = {}
+        failures: list[Failure] = []
+        pause = self.pause
         next_index: dict[ClaimedQueue, int] = {}
         for item in batch:
             queue = item.queue
@@ -484,22 +334,51 @@ class _Attempt:
                 next_index[queue] = index + 1
             except Exception as error:  # noqa: BLE001  # recorded once it is first in its queue
                 if index == queue.finished:
-                    self._handle_decoding_failure(item, error)
-                if self.pause is not None:
+                    outcome = self._after_decoding_error(item, error)
+                    failures += outcome.failures
+                    pause = outcome.pause or pause
+                if pause is not None:
                     break
-        return events
+        return events, Outcome(failures=failures, pause=pause)
 
-    def _handle_decoding_failure(self, item: Item, error: Exception) -> None:
+    def _after_decoding_error(self, item: Item, error: Exception) -> Outcome:
         if isinstance(error, UnknownEventTypeError):
-            self.fail(item, error, self.waiting(item.delivery))
-        elif is_invalid_event(error):
-            self.fail(item, error, _DEAD_LETTER)
-        else:  # a custom serializer may need another service, as a handler does
-            self._handle_failure([item], outage_behind(error) or error)
+            return Outcome(failures=[self._waiting(item, error)])
+        if is_invalid_event(error):
+            return Outcome(failures=[self._failure(item, error, DEAD_LETTER)])
+        # A custom serializer may need another service, as a handler does.
+        return self._classify([item], outage_behind(error) or error, None)
 
-    def _call(
-        self, call: HandlerCall, events: dict[Item, DomainEvent], state: DeliveryState
-    ) -> bool:
+    def _new_call(self) -> HandlerCall:
+        return HandlerCall(
+            self.handler.timeout,
+            may_repeat=self.throttle is None,
+            subscriber=self.subscriber.name,
+            uses_loop=self.handler.uses_loop,
+        )
+
+    def _supervise(
+        self, call: HandlerCall, events: _Events, state: DeliveryState
+    ) -> bool | Exception:
+        """Return the call's error, or else whether its transaction has marked the deliveries."""
+        supervisor = self.processor.supervisor
+        function = functools.partial(self._call, call, events, state)
+        queues = {item.queue for item in events}
+        try:
+            # A suspect's worker holds a lock, so it must not be abandoned with its handler.
+            if self.handler.timeout or next(iter(events)).delivery.is_suspect:
+                return supervisor.run_beside_worker(call, function, queues, self.subscriber)
+            return supervisor.run_in_worker(call, function, queues, self.replace_worker)
+        except WorkerReplaced as replaced:
+            self._release_frames(replaced)
+            raise
+        except BaseException as raised:
+            if is_from_signal(raised):
+                raise
+            return as_failure(raised)
+
+    def _call(self, call: HandlerCall, events: _Events, state: DeliveryState) -> bool:
+        """Check the condition, wait for the rate limit, and call the handler."""
         deliveries = [item.delivery for item in events]
         wanted = list(events.values())
         _running.set(self.processor)
@@ -528,16 +407,43 @@ class _Attempt:
         if is_marked or call.interruption is None:
             for event in wanted:
                 self.processor.metrics.consumed(event.event_type, self.subscriber.name)
-        return is_marked
+        return bool(is_marked)
 
-    def _finish(self, batch: Sequence[Item], *, is_marked: bool) -> None:
+    def _was_interrupted(self, call: HandlerCall, result: bool | Exception) -> bool:  # noqa: FBT001
+        """Return whether a call has neither succeeded nor failed by itself, as a timeout does."""
+        if isinstance(result, _NoTurnError):
+            return False
+        if not isinstance(result, Exception):
+            return not result and call.interruption is not None
+        is_skipped = isinstance(call.interruption, ClaimLostError)
+        return is_skipped or _is_cancellation(result) or self.policy.is_outage_or_shutdown(result)
+
+    def _after_return(
+        self, call: HandlerCall, batch: Sequence[Item], *, is_marked: bool
+    ) -> Outcome:
+        if self.has_called:
+            self.processor.outages.clear(self.handler)
+            self.handler.batch_limit.record_success(len(batch), call.share_of_timeout())
+        # An operator's skip has cancelled an async handler, which has caught the cancellation and
+        # returned. Its work may be unfinished, so the delivery must not become DONE.
+        if not is_marked and call.interruption is not None:
+            return Outcome()
+        outcome = self._finish(batch, is_marked=is_marked)
+        # A lost claim is logged as a failure.
+        failed_queues = {failure.item.queue for failure in outcome.failures}
+        if self.has_called and batch[0].queue not in failed_queues:
+            self._log_call(batch, "succeeded")
+        return outcome
+
+    def _finish(self, batch: Sequence[Item], *, is_marked: bool) -> Outcome:
         """Mark deliveries before their successors start, so that a crash cannot reorder them."""
+        if is_marked:
+            return Outcome(finished=batch)
         deliveries = [item.delivery for item in batch]
         try:
-            if not is_marked:
-                self.processor.completions.complete(deliveries, self.subscriber.workers)
+            self.processor.completions.complete(deliveries, self.subscriber.workers)
         except ClaimLostError as error:
-            self._finish_late(batch, error)
+            return self._finish_late(batch, error)
         except OutboxStoreError as error:
             _logger.log(
                 failure_level(error),
@@ -545,18 +451,14 @@ class _Attempt:
                 self.subscriber.name,
                 error,
             )
-            for item in batch:
-                item.queue.unmarked += 1
-        else:
-            for item in batch:
-                item.queue.finished += 1
-        if self.has_called and batch[0].queue.result is None:  # a lost claim is logged as a failure
-            self._log_call(batch, "succeeded")
+            return Outcome(unmarked=batch)
+        return Outcome(finished=batch)
 
-    def _finish_late(self, batch: Sequence[Item], error: ClaimLostError) -> None:
+    def _finish_late(self, batch: Sequence[Item], error: ClaimLostError) -> Outcome:
         """Keep the success of a call whose claim was taken over, where that can reorder nothing.
 
-        Otherwise, a handler that always stalls the renewal of its lease would never finish.
+        A handler that holds the GIL for longer than the lease stalls its renewal, so another
+        process takes the queue and does the same. Without this, no call would ever finish.
         """
         independent = [
             item.delivery
@@ -570,50 +472,156 @@ class _Attempt:
             level = failure_level(store_error, otherwise=logging.DEBUG)
             _logger.log(level, "cannot record a late success: %s", store_error)
             done = ()
+        finished = []
+        failures: dict[ClaimedQueue, Failure] = {}
         for item in batch:
-            if item.queue.result is not None:
+            if item.queue in failures:
                 continue
             if item.delivery in done:
-                item.queue.finished += 1
+                finished.append(item)
             else:
-                self.fail(item, error, self.waiting(item.delivery))
+                failures[item.queue] = self._waiting(item, error)
+        return Outcome(finished=finished, failures=list(failures.values()))
 
-    def _handle_failure(
-        self, batch: Sequence[Item], error: Exception, call: HandlerCall | None = None
+    def _after_error(self, call: HandlerCall, events: _Events, error: Exception) -> Outcome:
+        """Classify a failed call, by its error and by what it did with its session."""
+        if isinstance(error, _NoTurnError):
+            return Outcome(is_throttled=True)
+        if isinstance(call.interruption, ClaimLostError):  # the operator's skip stores the result
+            return Outcome()
+        batch = list(events)
+        if isinstance(error, HandlerTimeoutError):
+            error = self._after_timeout(call, len(batch), error)
+        if self.handler.saga_key is not None:
+            with contextlib.suppress(Exception):  # the call has then failed with the same error
+                self.saga_key = str(self.handler.saga_key(events[batch[0]]))
+        is_committed_early = self._is_committed_early(call, error)
+        if is_committed_early:
+            early = UnitOfWorkError(describe_early_commit(error_line(error)))
+            early.__cause__ = error
+            result = attrs.evolve(DEAD_LETTER, is_committed_early=True)
+            return Outcome(failures=[self._failure(item, early, result, call) for item in batch])
+        if call.commit_refusal is not None and len(batch) == 1:
+            refusal = self._failure(batch[0], call.commit_refusal, DEAD_LETTER, call)
+            return Outcome(failures=[refusal])
+        if is_committed_early is None and len(batch) > 1:
+            # Not split, because the halves' results would not have this call's marks.
+            firsts = first_of_each_queue(batch)
+            return Outcome(failures=[self._waiting(item, error, call) for item in firsts])
+        return self._classify(batch, error, call)
+
+    def _after_timeout(self, call: HandlerCall, size: int, error: Exception) -> Exception:
+        """Make later batches smaller, and return the error by which the call is classified."""
+        report_timeout(self.processor.metrics, self.subscriber.name)
+        if size == 1:
+            return error
+        self.handler.batch_limit.record_timeout(size)
+        _logger.warning(
+            "subscriber %r: a batch of %d events has timed out, so this process reduces the batch "
+            "size to %d for a while. If that recurs, lower batch_size or raise timeout",
+            self.subscriber.name,
+            size,
+            self.handler.batch_limit.size,
+        )
+        # The timeout came while COMMIT was on its way, so the server may still apply it. Halves
+        # that started now would repeat those events. The next claim shows whether they are DONE.
+        if call.is_committing:
+            return ClaimLostError(f"the batch may have been committed: {error}")
+        return error
+
+    def _is_committed_early(self, call: HandlerCall, error: Exception) -> bool | None:
+        """Return whether a failed call's marks are stored, or ``None`` to let the release check."""
+        if not call.open_marks:
+            return False
+        if isinstance(error, InboxUnavailableError) or self.processor.stopped.is_set():
+            return None
+        marked = [mark.delivery for mark in call.open_marks]
+        check = functools.partial(self.processor.store.is_any_done, marked)
+        try:
+            return self.subscriber.workers.blocking(check)
+        except OutboxStoreError as store_error:
+            level = failure_level(store_error, otherwise=logging.DEBUG)
+            _logger.log(level, "cannot check for an early commit: %s", store_error)
+            return None
+
+    def _classify(
+        self, batch: Sequence[Item], error: Exception, call: HandlerCall | None
+    ) -> Outcome:
+        """Apply the table in ``failure_policy``."""
+        firsts = first_of_each_queue(batch)
+        if not isinstance(error, RetryLater):
+            if self.policy.is_outage_or_shutdown(error):
+                return Outcome(failures=[self._waiting(item, error, call) for item in firsts])
+            if self.handler.retry.pauses(error):
+                failures = [
+                    self._failure(item, error, self.policy.during_pause(item.delivery), call)
+                    for item in firsts
+                ]
+                return Outcome(failures=failures, pause=self.policy.pause(error))
+        if len(batch) > 1:
+            self._log_split(batch, error, call)
+            return Outcome(to_split=batch)
+        result = self.policy.own_failure(batch[0].delivery, error)
+        return Outcome(failures=[self._failure(batch[0], error, result, call)])
+
+    def _waiting(self, item: Item, error: Exception, call: HandlerCall | None = None) -> Failure:
+        return self._failure(item, error, self.policy.waiting(item.delivery), call)
+
+    def _failure(
+        self, item: Item, error: Exception, result: DeliveryResult, call: HandlerCall | None = None
+    ) -> Failure:
+        """Add the details that are stored with a result."""
+        frames = call_log.from_user_frame(error, call.stack.package if call else "")
+        # A saga notes which event has failed, if that is not the delivered one.
+        notes = getattr(error, "__notes__", ()) if self.saga_key else ()
+        if not result.is_committed_early:
+            notes = (*notes, *_commit_notes(call))
+        marks = call.open_marks if call else ()
+        result = attrs.evolve(
+            result,
+            error="; ".join([_stored_error(error), *notes]),
+            traceback="".join(traceback.format_exception(type(error), error, frames)),
+            is_gap=isinstance(error, EventGapError),
+            crashes=0 if self.has_called else item.delivery.crashes,
+            is_cancelled=_is_cancellation(error),
+            failed_at=time.monotonic(),
+            saga_key=self.saga_key,
+            open_marks=[mark for mark in marks if mark.delivery.queue_key == item.queue.key],
+        )
+        seconds = None if call is None else time.monotonic() - self.called_at
+        return Failure(item=item, error=error, result=result, frames=frames, seconds=seconds)
+
+    def _apply(self, outcome: Outcome) -> None:
+        """Change the queues, and report the failures."""
+        outcome.apply_to_queues()
+        self.pause = outcome.pause or self.pause
+        self.is_throttled |= outcome.is_throttled
+        for failure in outcome.failures:
+            self._report(failure)
+            self.processor.on_failure(failure.item, failure.error)
+
+    def _report(self, failure: Failure) -> None:
+        name = self.subscriber.name
+        if not is_postponement(failure.error):
+            event_type = failure.item.delivery.message.event_type
+            is_dead = failure.result.status is DeliveryStatus.FAILED
+            self.processor.metrics.consume_failed(event_type, name, final=is_dead)
+            call_log.log_failure(name, self.handler, failure, self.processor.tracebacks)
+        elif failure.seconds is not None:
+            delay = failure.result.retry_in.total_seconds()
+            self._log_call([failure.item], f"postponed it by {delay:.1f} s")
+
+    def _track_outage(
+        self, call: HandlerCall, error: Exception, outcome: Outcome, started_at: float
     ) -> None:
-        retry = self.handler.retry
-        first = batch[0]
-        if self._uncounted(first.delivery, error) is not None:
-            for item in batch:
-                if item.queue.result is None and (result := self._uncounted(item.delivery, error)):
-                    self.fail(item, error, result, call)
-        elif len(batch) > 1:
-            is_expected = is_postponement(error) or isinstance(error, self.handler.conflicts)
-            _logger.log(
-                logging.DEBUG if is_expected else logging.WARNING,
-                "subscriber %r: a batch of %d events failed, and is split (first event %s, %s): %s",
-                self.subscriber.name,
-                len(batch),
-                first.delivery.message.message_id,
-                call_log.describe_call(first.delivery, time.monotonic() - self.called_at),
-                "; ".join([error_line(error), *_commit_notes(call)]),
-            )
-            self._release_frames(error)
-            self._run_halves(batch)
-        elif isinstance(error, RetryLater):
-            self.fail(first, error, self._requested_retry(first.delivery, error), call)
-        elif isinstance(error, retry.give_up_on) or is_unplaced(
-            error, first.delivery.message.message_id
-        ):
-            self.fail(first, error, _DEAD_LETTER, call)
+        """Tell the health check whether this handler can reach the database."""
+        if outcome.is_throttled or isinstance(call.interruption, ClaimLostError):
+            return
+        if isinstance(error, InboxUnavailableError) and outcome.failures:
+            retry_in = outcome.failures[0].result.retry_in
+            self.processor.outages.record(self.handler, started_at, retry_in)
         else:
-            self.fail(first, error, self.counted(first.delivery), call)
-
-    def _requested_retry(self, delivery: ClaimedDelivery, request: RetryLater) -> DeliveryResult:
-        if request.counted and delivery.attempts + 1 >= self.handler.retry.attempts:
-            return _DEAD_LETTER
-        delay = max(request.after, _MIN_RETRY_LATER)
-        return attrs.evolve(_retrying(delay), counted=request.counted)
+            self.processor.outages.clear(self.handler)
 
     def _run_halves(self, batch: Sequence[Item]) -> None:
         for half in (batch[: len(batch) // 2], batch[len(batch) // 2 :]):
@@ -640,83 +648,31 @@ class _Attempt:
             _logger.log(level, "cannot check for skipped events: %s", error)
             return False
 
-    def _uncounted(self, delivery: ClaimedDelivery, error: Exception) -> DeliveryResult | None:
-        """Return the result of an error that is not the event's fault, and note a pause."""
-        retry = self.handler.retry
-        if isinstance(error, RetryLater):
-            return None
-        if self._is_outage_or_shutdown(error):
-            return self.waiting(delivery)
-        if not retry.pauses(error):
-            return None
-        pause = _retrying(min(retry.first_delay, _MAX_PROBE_INTERVAL))
-        self.pause = attrs.evolve(pause, error=error_line(error))
-        return _retrying(
-            min(self.processor.delay(retry, delivery.failures + 1), _MAX_PROBE_INTERVAL)
-        )
+    def _log_call(self, batch: Sequence[Item], outcome: str) -> None:
+        level = self.processor.call_level
+        if call_log.logger.isEnabledFor(level):
+            deliveries = [item.delivery for item in batch]
+            seconds = time.monotonic() - self.called_at
+            call_log.log_call(level, self.subscriber.name, deliveries, outcome, seconds)
 
-    def _is_outage_or_shutdown(self, error: Exception) -> bool:
-        cause = error.__cause__ if isinstance(error, BroadcastSendError) else error
-        if isinstance(cause, InboxUnavailableError | BrokerUnavailableError | ClaimLostError):
-            return True
-        return self.processor.stopped.is_set()  # its loop or its clients may have been closed
-
-    def _report(
-        self,
-        delivery: ClaimedDelivery,
-        error: Exception,
-        frames: TracebackType | None,
-        result: DeliveryResult,
-        seconds: float | None,
-    ) -> None:
-        message = delivery.message
-        name = self.subscriber.name
-        is_dead = result.status is DeliveryStatus.FAILED
-        self.processor.metrics.consume_failed(message.event_type, name, final=is_dead)
-        is_first = not (delivery.attempts if result.counted else delivery.failures)
-        retry_level = logging.WARNING
-        if result.counted and isinstance(error, self.handler.conflicts):
-            # A correct subscriber loses some races, so only a lasting conflict needs attention.
-            is_first = delivery.attempts == _QUIET_CONFLICTS
-            if delivery.attempts < _QUIET_CONFLICTS:
-                retry_level = logging.INFO
-        is_replaceable = is_dead and not is_poison(delivery)
-        if is_replaceable and self.handler.is_cron_tick(message):
-            outcome = "dead-lettered it; the next tick replaces it"
-        elif is_dead and self.handler.is_independent(message):
-            outcome = "dead-lettered it; it needs a replay or skip"
-        elif is_replaceable and self.handler.latest_only:
-            outcome = "dead-lettered it; a later event of the same type supersedes it"
-        elif is_dead:
-            outcome = "dead-lettered it; later events of its aggregate wait for a replay or skip"
-        else:
-            outcome = f"will retry in {result.retry_in.total_seconds():.1f} s"
-        used = f"attempt {delivery.attempts + 1} of {self.handler.retry.attempts}"
-        used = used if result.counted else "no attempt used"
-        earlier_event = None
-        if is_first and not is_dead:
-            earlier_event = self.processor.tracebacks.earlier_event(
-                name, error, result.traceback or "", message.message_id
-            )
-        has_traceback = is_dead or (is_first and earlier_event is None)
-        # Without using attempts, it would never be reported as a dead letter.
-        is_stuck = not result.counted and is_permanent_failure(error)
+    def _log_split(self, batch: Sequence[Item], error: Exception, call: HandlerCall | None) -> None:
+        first = batch[0].delivery
+        is_expected = is_postponement(error) or isinstance(error, self.handler.conflicts)
         _logger.log(
-            logging.ERROR if is_dead or is_stuck else retry_level,
-            "event %s (%s%s): subscriber %r failed and %s (%s): %s%s",
-            message.message_id,
-            message.event_type,
-            "" if is_default_job_key(message.aggregate_id) else f" of {message.aggregate_id!r}",
-            name,
-            outcome,
-            call_log.describe_call(delivery, seconds, used),
-            result.error,
-            f" (same traceback as event {earlier_event})" if earlier_event else "",
-            exc_info=(type(error), error, frames) if has_traceback else None,
+            logging.DEBUG if is_expected else logging.WARNING,
+            "subscriber %r: a batch of %d events failed, and is split (first event %s, %s): %s",
+            self.subscriber.name,
+            len(batch),
+            first.message.message_id,
+            call_log.describe_call(first, time.monotonic() - self.called_at),
+            "; ".join([error_line(error), *_commit_notes(call)]),
         )
 
+    def _release_frames(self, error: BaseException) -> None:
+        if not self.processor.keeps_tracebacks:
+            release_frames(error)
 
-_DEAD_LETTER = DeliveryResult(status=DeliveryStatus.FAILED, counted=True)
+
 _CRASHES = (
     f"the process crashed or lost its lease {MAX_ISOLATED_CRASHES + 2} times while handling this "
     f"event, {MAX_ISOLATED_CRASHES} of them in isolation: look for a native crash, a lack of "
@@ -724,18 +680,11 @@ _CRASHES = (
 )
 
 
-def _begin_call(batch: Sequence[Item]) -> Callback:
-    """Count a call as interrupted, and return a function that undoes this for that call only."""
-    counts = Counter(item.queue for item in batch)
-    earlier_ends = {queue: queue.interrupted_end for queue in counts}
-    for queue, count in counts.items():
-        queue.interrupted_end = max(queue.interrupted_end, queue.finished + count)
-
-    def note_own_end() -> None:
-        for queue, end in earlier_ends.items():
-            queue.interrupted_end = end
-
-    return note_own_end
+def _state_of(batch: Sequence[Item]) -> DeliveryState:
+    """Return what ``MessageContext`` shows. Call it before this call counts as interrupted."""
+    first = batch[0].delivery
+    was_interrupted = any(item.delivery.takeovers or item.queue.interrupted for item in batch)
+    return DeliveryState(first.topic, first.attempts + 1, was_interrupted)
 
 
 def _stored_error(error: Exception) -> str:
@@ -758,7 +707,3 @@ def _is_cancellation(error: Exception) -> bool:
 
 def _commit_notes(call: HandlerCall | None) -> list[str]:
     return [UNDONE_COMMIT] if call is not None and call.has_savepoint_commit else []
-
-
-def _retrying(delay: dt.timedelta) -> DeliveryResult:
-    return DeliveryResult(status=DeliveryStatus.RETRYING, retry_in=delay)

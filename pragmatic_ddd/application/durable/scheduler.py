@@ -14,10 +14,13 @@ from weakref import WeakSet
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE, DurableConfig
+from pragmatic_ddd.application.durable.failure_policy import WAIT_BACKOFF
 from pragmatic_ddd.application.durable.late_calls import LateCalls
 from pragmatic_ddd.application.durable.leases import Leases
 from pragmatic_ddd.application.durable.loop_watch import LoopWatch
-from pragmatic_ddd.application.durable.processing import WAIT_BACKOFF, DeliveryProcessor, Item
+from pragmatic_ddd.application.durable.outcomes import Item
+from pragmatic_ddd.application.durable.processing import DeliveryProcessor
+from pragmatic_ddd.application.durable.shutdown import Shutdown, State
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import WorkerReplaced
 from pragmatic_ddd.application.events.retries import error_line
@@ -44,9 +47,6 @@ _RELEASE_SECONDS = 3.0
 # How long after a claim has become due a fast subscriber still claims new events on insert. Without
 # this, the events that arrive during each claim would make the next claim necessary.
 _MAX_OVERTAKING_SECONDS = 0.1
-# A process that has not shut down this long after its main thread ended has other work.
-_EXIT_SECONDS = 2.0
-_EXIT_POLL_SECONDS = 0.02
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=2))
 _LOCK_BACKOFF = Backoff(base=dt.timedelta(milliseconds=5), cap=dt.timedelta(milliseconds=500))
 
@@ -92,7 +92,8 @@ class DeliveryScheduler:
         self._with_backlog: set[str] = set()  # as of each subscriber's last claim
         self._poll_at = 0.0
         self._poll_interval = PollInterval(config.poll_interval)
-        # A tick sends no statement. It notices the claims of ``submit`` in time to renew them.
+        # ``submit`` claims queues in another thread without waking this one. If this thread slept
+        # until the next poll, their leases could expire. So it ticks, which sends no statement.
         self._idle_tick = min(_IDLE_TICK_SECONDS, config.lease.total_seconds() / 4)
         self._claiming_on_insert = threading.Lock()
         self._woken_at: dict[str, float] = {}  # the next round moves these to ``_claim_at``
@@ -104,10 +105,7 @@ class DeliveryScheduler:
         self._failures = 0
         self._locked_rounds = 0
         self._failure_reminder = Reminder()
-        self._stop_at = math.inf
-        # While the process seems to exit: when to stop waiting for calls, and when to claim again.
-        self._exit_at = math.inf
-        self._resume_at = math.inf
+        self._shutdown = Shutdown(config.shutdown_timeout)
         self._leases = Leases(self._store, config.lease)
         self.loop_watch = LoopWatch(processor.supervisor)
         self.late_calls = LateCalls(
@@ -201,11 +199,14 @@ class DeliveryScheduler:
         """
         with contextlib.ExitStack() as stack:
             requests: list[ClaimRequest] = []
-            # Concurrent callers would claim for the same capacity.
+            # Two callers would see the same idle workers, and claim twice as much as can start.
             if self._claiming_on_insert.acquire(blocking=False):
                 stack.callback(self._claiming_on_insert.release)
                 requests = self._requests_on_insert(events)
-            deferrable = self._deferrable  # read first, so that any later ``wake`` discards it
+            # While this call stores, another may append an event to one of its queues and call
+            # ``wake``, which replaces the set. These queues then go to the discarded set, so their
+            # release is not deferred, and that event does not wait for a tick.
+            deferrable = self._deferrable
             stored = self._store.store_and_claim(events, requests)
             names = {name for names in stored.subscribers.values() for name in names}
             deferrable.update(stored.queues)
@@ -255,41 +256,38 @@ class DeliveryScheduler:
 
     def shutdown(self) -> None:
         """Let running handlers finish, and release the other deliveries. Idempotent."""
-        seconds = self._config.shutdown_timeout.total_seconds()
-        self._stop_at = min(self._stop_at, self._exit_at, time.monotonic() + seconds)
+        self._shutdown.begin()
         for buffer in self._buffers.values():
             buffer.expire(close=True)
         self._wake_up.notify()
-        if not self._processor.is_in_handler:  # the thread waits for that handler
-            self._thread.join(seconds + 2 * _RELEASE_SECONDS)
+        # If a handler shuts the application down, the thread is waiting for that very handler.
+        if not self._processor.is_in_handler:
+            self._thread.join(self._shutdown.timeout_seconds + 2 * _RELEASE_SECONDS)
 
     def _finish_calls_before_exit(self) -> None:
-        """Wait for the running calls while they can still use thread pools.
-
-        It is too early to shut down, because a pool may be running the rest of the program.
-        """
-        if not self.is_alive or self._stop_at != math.inf:
+        """Wait for the running calls while they can still use thread pools; see ``shutdown``."""
+        if not self.is_alive or self._is_stopping:
             return
-        self._exit_at = time.monotonic() + self._config.shutdown_timeout.total_seconds()
-        self._wake_up.notify()
         try:
-            while self.running() and time.monotonic() < self._exit_at:
-                time.sleep(_EXIT_POLL_SECONDS)
+            self._shutdown.wait_before_exit(self._wake_up.notify, lambda: bool(self.running()))
         finally:
-            self._exit_at = time.monotonic()
-            self._resume_at = self._exit_at + _EXIT_SECONDS
-            self._processor.stopped.set()  # closed pools must not use a remaining call's attempt
+            # A call that is still running will find the pools closed. That must use no attempt.
+            self._processor.stopped.set()
+
+    @property
+    def _is_stopping(self) -> bool:
+        return self._shutdown.state is State.STOPPING
 
     def _may_start_calls(self, buffer: ClaimBuffer) -> bool:
         is_blocked = buffer.subscriber.uses_loop and self.loop_watch.is_blocked
-        is_exiting = self._exit_at != math.inf
-        return not (is_blocked or is_exiting or self._processor.isolation.is_exclusive)
+        is_ending = self._shutdown.state is not State.RUNNING
+        return not (is_blocked or is_ending or self._processor.isolation.is_exclusive)
 
     def _demand(self, buffer: ClaimBuffer) -> int:
         return buffer.demand() if self._may_start_calls(buffer) else 0
 
     def _requests_on_insert(self, events: Sequence[ReceivedEvent]) -> list[ClaimRequest]:
-        if not self.is_alive or self._failures or self._stop_at != math.inf:
+        if not self.is_alive or self._failures or self._is_stopping:
             return []
         event_types = {event.message.event_type for event in events}
         return [
@@ -328,7 +326,7 @@ class DeliveryScheduler:
 
     def _can_start(self, subscriber: str, count: int) -> bool:
         buffer = self._buffers.get(subscriber)
-        if buffer is None or self._stop_at != math.inf or not self._may_start_calls(buffer):
+        if buffer is None or not self._may_start_calls(buffer):
             return False
         # An earlier event may be waiting for a claim, which would use the idle workers.
         is_claim_due = self._claim_due_at(subscriber) <= time.monotonic()
@@ -342,17 +340,14 @@ class DeliveryScheduler:
         return not is_empty or self._is_releasing
 
     def _run(self) -> None:
-        while self._stop_at == math.inf or (self.running() and time.monotonic() < self._stop_at):
+        while not self._is_stopping or (self.running() and not self._shutdown.is_overdue):
             wait = self._round()
-            if self._failures and self._stop_at == math.inf:
+            if self._failures and not self._is_stopping:
                 time.sleep(_BUSY_TICK_SECONDS)  # wake-ups must not turn the backoff into a spin
             self._wake_up.sleep(wait)
-        end = time.monotonic() + _RELEASE_SECONDS
-        # What a running ``submit`` claims would otherwise wait until its lease has expired.
-        if self._claiming_on_insert.acquire(timeout=_RELEASE_SECONDS / 2):
-            self._claiming_on_insert.release()
-        while (wait := self._round()) < end - time.monotonic() and self._to_release:
-            time.sleep(wait)
+        self._release_remaining()
+        # A call that is still running now has outlasted the shutdown timeout. If it fails or times
+        # out from here on, that uses no attempt, and ``late_calls`` stores its result.
         self._processor.stopped.set()
         self.loop_watch.stop()
         self.late_calls.start()
@@ -360,19 +355,27 @@ class DeliveryScheduler:
         for buffer in self._buffers.values():
             buffer.subscriber.workers.close()
 
+    def _release_remaining(self) -> None:
+        """Release the queues that have no running call, so that others need not wait for them."""
+        end = time.monotonic() + _RELEASE_SECONDS
+        # A ``submit`` that began before the shutdown may be about to commit its claims. If they
+        # arrived after the last round, no process could take those queues until the lease expired.
+        if self._claiming_on_insert.acquire(timeout=_RELEASE_SECONDS / 2):
+            self._claiming_on_insert.release()
+        while (wait := self._round()) < end - time.monotonic() and self._to_release:
+            time.sleep(wait)
+
     def _round(self) -> float:
         """Return the seconds until the next round. Never raises."""
         try:
             self._renew()
             self._release()
-            is_continuing = self._stop_at == math.inf and self._resume_at < time.monotonic()
-            if is_continuing and not self.running():
-                self._exit_at = math.inf
-                self._resume_at = math.inf
+            if self._shutdown.may_resume() and not self.running():
+                self._shutdown.resume()
                 self._processor.stopped.clear()
-            if min(self._stop_at, self._exit_at) != math.inf:
+            if self._shutdown.state is not State.RUNNING:
                 self._record_shutdown()
-            if self._stop_at == math.inf:
+            if not self._is_stopping:
                 self._claim()
         except BaseException as error:  # noqa: BLE001  # logged; the thread must survive
             self._report(error)
@@ -388,7 +391,7 @@ class DeliveryScheduler:
         for name, buffer in self._buffers.items():
             if not buffer.is_empty:
                 waits.append(_BUSY_TICK_SECONDS)
-            if self._stop_at == math.inf and self._demand(buffer):
+            if self._demand(buffer):
                 waits.append(self._claim_at[name] - time.monotonic())
         return max(min(waits), 0.0)
 
@@ -530,7 +533,7 @@ class DeliveryScheduler:
             and queue in self._deferrable
             and queue.finished == len(queue.deliveries)
             and queue.subscriber not in self._with_dependents
-            and self._stop_at == math.inf
+            and not self._is_stopping
         )
 
     def _report(self, error: BaseException) -> None:

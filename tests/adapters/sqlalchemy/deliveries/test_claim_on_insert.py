@@ -249,7 +249,7 @@ def test_a_busy_subscriber_claims_nothing_that_it_may_not_start_soon(
     elif obstacle == "pause":
         change(database, TABLES.subscriptions, is_paused=1)
     else:
-        scheduler._stop_at = clock.now
+        scheduler._shutdown.begin()
 
     scheduler.submit(events("a1"))
 

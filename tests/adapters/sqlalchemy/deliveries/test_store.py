@@ -15,7 +15,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only
 
 from pragmatic_ddd.application.durable.intake import Intake
-from pragmatic_ddd.application.durable.processing import DeliveryProcessor, Item
+from pragmatic_ddd.application.durable.outcomes import Item
+from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import (

@@ -1,0 +1,93 @@
+"""What an attempt reports, and the only place in which it changes its claimed queues."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from types import TracebackType
+from typing import NamedTuple
+
+import attrs
+
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue, DeliveryResult
+
+
+class Item(NamedTuple):
+    """A delivery in a batch, which has each queue's next deliveries in order."""
+
+    queue: ClaimedQueue
+    delivery: ClaimedDelivery
+
+
+@attrs.frozen(kw_only=True)
+class Failure:
+    """A delivery that is to be retried or dead-lettered. Its queue does not continue.
+
+    Attributes:
+        result: What the release of the queue stores.
+        frames: The error's traceback, from the user's code on.
+        seconds: How long the call took, or ``None`` if the failure was not a call's.
+    """
+
+    item: Item
+    error: Exception
+    result: DeliveryResult
+    frames: TracebackType | None
+    seconds: float | None
+
+
+@attrs.frozen(kw_only=True)
+class Outcome:
+    """The result of one step of an attempt. A delivery that it does not list keeps waiting.
+
+    Attributes:
+        finished: The deliveries that are stored as DONE.
+        unmarked: Those that were handled, and that the release must still mark.
+        failures: Those that failed.
+        lost: Those whose queue another process has taken over.
+        to_split: A failed batch, whose halves are attempted next.
+        pause: The next probe, if the subscriber is to be paused.
+        is_throttled: Whether the rate limit allows no more calls during this claim.
+        restored_ends: The result of ``count_as_interrupted``, if the call was not interrupted.
+    """
+
+    finished: Sequence[Item] = ()
+    unmarked: Sequence[Item] = ()
+    failures: Sequence[Failure] = ()
+    lost: Sequence[Item] = ()
+    to_split: Sequence[Item] = ()
+    pause: DeliveryResult | None = None
+    is_throttled: bool = False
+    restored_ends: Mapping[ClaimedQueue, int] = attrs.field(factory=dict)
+
+    def apply_to_queues(self) -> None:
+        """Note the progress, which the scheduler stores when it releases the queues."""
+        for queue, end in self.restored_ends.items():
+            queue.interrupted_end = end
+        for item in self.finished:
+            item.queue.finished += 1
+        for item in self.unmarked:
+            item.queue.unmarked += 1
+        for failure in self.failures:
+            failure.item.queue.result = failure.result
+        for item in self.lost:
+            item.queue.deadline = 0.0  # no handler starts, and the lease is not renewed
+
+
+def count_as_interrupted(batch: Collection[Item]) -> dict[ClaimedQueue, int]:
+    """Count a call as interrupted before it starts, and return the values that undo this.
+
+    An interrupted call may never report an outcome. For example, an operator skips a hung handler,
+    whose worker is replaced, and the scheduler releases its queues without it.
+    """
+    earlier_ends = {}
+    for queue, count in Counter(item.queue for item in batch).items():
+        earlier_ends[queue] = queue.interrupted_end
+        queue.interrupted_end = max(queue.interrupted_end, queue.finished + count)
+    return earlier_ends
+
+
+def first_of_each_queue(batch: Sequence[Item]) -> list[Item]:
+    """Return the deliveries that fail with a batch. The others wait behind them."""
+    firsts: dict[ClaimedQueue, Item] = {}
+    for item in batch:
+        firsts.setdefault(item.queue, item)
+    return list(firsts.values())
