@@ -21,7 +21,7 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
-from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
+from pragmatic_ddd.application.message_context import DeliveryState, current_delivery, event_fields
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
@@ -131,6 +131,7 @@ class _PooledCalls:
                     event.event_type,
                     subscriber.code,
                     seconds_left,
+                    extra=event_fields(event, subscriber.code),
                 )
             job.run()
 
@@ -192,6 +193,7 @@ class _PooledCalls:
             self.config.retries + 1,
             ", ".join(sorted(dependents)) or "none",
             exc_info=failed.error,
+            extra=event_fields(event, code),
         )
 
 
@@ -206,6 +208,7 @@ def _log_retry(
         failed.subscriber.code,
         what,
         failed.error,
+        extra=event_fields(event, failed.subscriber.code),
     )
 
 

@@ -19,6 +19,7 @@ import attrs
 
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.application.json_members import members_of
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError
@@ -113,6 +114,7 @@ def _fill_missing_metadata(event: DomainEvent, message: OutboxMessage) -> None:
                 "event %s has an invalid time, so occurred_at is the time of reading: %s",
                 message.message_id,
                 error.reason,
+                extra=message_fields(message),
             )
 
 

@@ -11,6 +11,7 @@ from typing import NamedTuple, Self, TypeVar
 import attrs
 
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.log_fields import Fields, log_fields, message_fields
 from pragmatic_ddd.domain.aggregate import AggregateRoot, PendingItem
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.scheduling import Cancellation, Completion, ScheduledEvent
@@ -109,6 +110,7 @@ def inherited_headers() -> dict[str, str]:
         _logger.warning(
             "event %s: its correlation id is too long or not printable, so its own id replaces it",
             event.event_id,
+            extra=event_fields(event),
         )
         correlation_id = event.event_id
     # An invalid one fails the commit: an event without its tenant could reach the wrong one.
@@ -165,6 +167,22 @@ def caused_by(cause: DomainEvent, aggregate: AggregateRoot) -> Iterator[None]:
         return inherit(item) if isinstance(item, DomainEvent) else lambda: inherit(item())
 
     pending.reset((*pending.mark()[:count], *map(with_cause, pending.mark()[count:])))
+
+
+def event_fields(event: DomainEvent, subscriber: str | None = None) -> Fields:
+    """Return the ``extra`` of a log record about an event, with the attempt of a subscriber."""
+    attempt = None if subscriber is None else current_delivery.get().attempt
+    if (message := origin_of(event)) is not None:
+        return message_fields(message, subscriber, attempt)
+    return log_fields(event.event_id, event.event_type, subscriber=subscriber, attempt=attempt)
+
+
+def handled_event_fields(event_id: str, subscriber: str | None) -> Fields:
+    """Like ``event_fields``, for code inside a handler that has only the event's id."""
+    for event in current_events.get():
+        if event.event_id == event_id:
+            return event_fields(event, subscriber)
+    return log_fields(event_id, subscriber=subscriber)
 
 
 def _headers_of(event: DomainEvent) -> Mapping[str, str]:

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.events.wire_format import occurred_at_in
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -52,7 +53,12 @@ class JobOrigins:
                 try:
                     self._check_job(name, event)
                 except Exception as error:  # noqa: BLE001  # the subscriber reports a bad payload
-                    _logger.debug("cannot look up job %s in the outbox: %r", name, error)
+                    _logger.debug(
+                        "cannot look up job %s in the outbox: %r",
+                        name,
+                        error,
+                        extra=message_fields(event.message),
+                    )
 
     def _check_job(self, name: str, event: ReceivedEvent) -> None:
         # An older job's row may be gone after a purge, or after the restore of a backup.
@@ -71,6 +77,7 @@ class JobOrigins:
             self._group,
             event.topic,
             name,
+            extra=message_fields(event.message),
         )
 
     def _created_at(self, message: OutboxMessage) -> dt.datetime:

@@ -13,6 +13,7 @@ from typing import cast
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
 from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus, Registration, Stored
@@ -179,6 +180,7 @@ class Appender:
                         "already has later events of its aggregate",
                         message.message_id,
                         subscriber,
+                        extra=message_fields(message, subscriber),
                     )
                     continue
                 # The broker has already delayed a copy from before the switch to durable=True.

@@ -18,6 +18,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.log_fields import log_fields
 from pragmatic_ddd.ports.deliveries import (
     MAX_CLAIM_BYTES,
     Claim,
@@ -404,7 +405,13 @@ class Claimer:
                 found.append(claimed_delivery(row))
             except (TypeError, ValueError) as error:  # edited by hand or by another program
                 if not found:
-                    _logger.exception("delivery %s is unreadable, and is dead-lettered", row["id"])
+                    _logger.exception(
+                        "delivery %s is unreadable, and is dead-lettered",
+                        row["id"],
+                        extra=log_fields(
+                            row["message_id"], row["event_type"], subscriber=request.subscriber
+                        ),
+                    )
                     self._queues.fail(connection, group.now, row, f"unreadable row: {error}")
                 break
         return found

@@ -16,6 +16,7 @@ from typing import NamedTuple, TypedDict
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
@@ -209,4 +210,5 @@ def _report(message: OutboxMessage, stored: _StoredEvent, outcome: str) -> None:
         stored["event_type"],
         f"{stored['aggregate_type']} {stored['aggregate_id']}".strip(),
         outcome,
+        extra=message_fields(message, stored["subscriber"]),
     )

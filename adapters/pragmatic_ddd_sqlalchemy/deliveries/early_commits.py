@@ -17,6 +17,7 @@ from collections.abc import Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.ports.deliveries import (
     ClaimedDelivery,
     ClaimedQueue,
@@ -88,6 +89,7 @@ class EarlyCommits:
             message.message_id,
             claim.subscriber,
             error,
+            extra=delivery_fields(mark.delivery, claim.subscriber),
         )
         return attrs.evolve(result, status=DeliveryStatus.FAILED, counted=True, error=error)
 
@@ -114,4 +116,5 @@ def report_lost_claim(claim: ClaimedQueue) -> None:
             "after the early commit: check the handler's writes",
             mark.delivery.message.message_id,
             claim.subscriber,
+            extra=delivery_fields(mark.delivery, claim.subscriber),
         )

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.log_fields import log_fields
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
@@ -249,4 +250,7 @@ def _report(orphan: Orphan, *, is_overtaken: bool) -> None:
         orphan["aggregate_id"],
         orphan["subscriber"],
         overtaken if is_overtaken else "",
+        extra=log_fields(
+            orphan["message_id"], orphan["event_type"], subscriber=orphan["subscriber"]
+        ),
     )

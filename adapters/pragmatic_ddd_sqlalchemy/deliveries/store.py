@@ -10,6 +10,7 @@ from typing import TypeVar
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import (
@@ -449,6 +450,7 @@ class SqlAlchemyDeliveryStore:
                     "without using that attempt",
                     queue.deliveries[queue.finished].message.message_id,
                     queue.subscriber,
+                    extra=delivery_fields(queue.deliveries[queue.finished], queue.subscriber),
                 )
 
     def _deadline(self) -> float:

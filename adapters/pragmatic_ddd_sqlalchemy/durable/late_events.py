@@ -15,9 +15,10 @@ import logging
 import re
 from collections.abc import Sequence
 
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.ports.message_headers import OCCURRED_AT
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewRows
-from pragmatic_ddd_sqlalchemy.durable.rows import QueuePosition, QueueRow
+from pragmatic_ddd_sqlalchemy.durable.rows import QueuePosition, QueueRow, delivered_message
 
 _logger = logging.getLogger(__name__)
 
@@ -82,6 +83,7 @@ def warn_of_late_events(rows: NewRows, queues: Sequence[ReservedQueue]) -> None:
             delivery["aggregate_id"],
             delivery["aggregate_version"],
             delivery["subscriber"],
+            extra=message_fields(delivered_message(delivery), delivery["subscriber"]),
         )
 
 

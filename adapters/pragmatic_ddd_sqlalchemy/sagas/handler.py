@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session, class_mapper
 
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.event_origin import origin_of
-from pragmatic_ddd.application.message_context import MessageContext, caused_by
+from pragmatic_ddd.application.message_context import MessageContext, caused_by, event_fields
 from pragmatic_ddd.application.metrics import report_saga_ignored
 from pragmatic_ddd.domain import DomainEvent, Saga, uuid7_text
 from pragmatic_ddd.domain.callables import synchronous_result
@@ -212,6 +212,7 @@ class _Instance:
                 event.event_id,
                 event.event_type,
                 self,
+                extra=event_fields(event, self.row["saga_type"]),
             )
         elif step.if_missing == "wait" and self.handler.can_restart:
             _logger.warning(
@@ -221,6 +222,7 @@ class _Instance:
                 event.event_id,
                 event.event_type,
                 self,
+                extra=event_fields(event, self.row["saga_type"]),
             )
         self._ignore(event, IgnoreReason.COMPLETED)
 
@@ -325,7 +327,12 @@ class _Instance:
     def _ignore(self, event: DomainEvent, reason: IgnoreReason) -> None:
         self.row["ignored"] += 1
         _logger.info(
-            "event %s (%s): %s ignores it (%s)", event.event_id, event.event_type, self, reason
+            "event %s (%s): %s ignores it (%s)",
+            event.event_id,
+            event.event_type,
+            self,
+            reason,
+            extra=event_fields(event, self.row["saga_type"]),
         )
         report_saga_ignored(self.handler.metrics, self.row["saga_type"], event.event_type, reason)
 

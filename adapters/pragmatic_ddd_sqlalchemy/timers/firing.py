@@ -15,6 +15,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.events.retries import error_line
+from pragmatic_ddd.application.log_fields import log_fields
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
@@ -367,6 +368,7 @@ def _report(failures: Sequence[_Failure]) -> None:
             f", like {len(others)} more," if others else "",
             error_line(first.error),
             exc_info=first.error,
+            extra=log_fields(first.timer["message_id"], first.timer["event_type"]),
         )
 
 

@@ -13,6 +13,7 @@ from typing import Protocol
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange
@@ -98,6 +99,7 @@ class ScheduledJobs:
                     job.event_type,
                     job.aggregate_id,
                     header,
+                    extra=message_fields(job),
                 )
 
     def _read(

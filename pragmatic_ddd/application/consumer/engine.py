@@ -25,6 +25,7 @@ import attrs
 from pragmatic_ddd.application.consumer.lanes import Lanes
 from pragmatic_ddd.application.consumer.processing import ERROR_BACKOFF_SECONDS, MessageProcessor
 from pragmatic_ddd.application.health import ComponentHealth, consumer_health, least_healthy
+from pragmatic_ddd.application.log_fields import inbound_fields
 from pragmatic_ddd.application.threads import join_all, start_thread
 from pragmatic_ddd.errors import SourceFailedError, SourceUnavailableError
 from pragmatic_ddd.ports.consumer import IMessageSource, InboundMessage, RawT
@@ -196,7 +197,11 @@ class _SourceRunner(Generic[RawT]):
             try:
                 retry_at = self._attempt(batch)
             except BaseException:
-                self._logger.exception("%s: unexpected error; retrying", batch[0].description)
+                self._logger.exception(
+                    "%s: unexpected error; retrying",
+                    batch[0].description,
+                    extra=inbound_fields(batch[0]),
+                )
                 retry_at = time.monotonic() + ERROR_BACKOFF_SECONDS
             if retry_at is None:
                 self.lanes.finish(batch)

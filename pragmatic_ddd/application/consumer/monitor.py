@@ -12,6 +12,7 @@ from pragmatic_ddd.application.events.consumption import is_outage
 from pragmatic_ddd.application.events.dispatch import current_call
 from pragmatic_ddd.application.events.retries import Redeliveries, error_line
 from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.log_fields import inbound_fields
 from pragmatic_ddd.application.metrics import report_stall
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
 from pragmatic_ddd.application.permanent_failures import failure_level
@@ -74,6 +75,7 @@ class ConsumerMonitor:
                 "%s waits for the inbox's database, which uses no attempts; the last error: %s",
                 message.description,
                 error_line(error),
+                extra=inbound_fields(message),
             )
 
     def check_health(self) -> ComponentHealth:
@@ -137,6 +139,7 @@ class ConsumerMonitor:
                     message.description,
                     _describe_call(context),
                     now - started_at,
+                    extra=inbound_fields(message),
                 )
 
 

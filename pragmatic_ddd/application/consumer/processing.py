@@ -35,6 +35,7 @@ from pragmatic_ddd.application.events.retries import (
     report_failed_try,
 )
 from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.log_fields import inbound_fields
 from pragmatic_ddd.errors import EventDeserializationError, SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, InboundMessage, RawT
 
@@ -184,7 +185,11 @@ class MessageProcessor:
             if message.key not in of_lane or of_lane[message.key] not in (None, message):
                 self._settled.pop(message.lane, None)  # so that a later replay is handled
                 return False
-        self.logger.info("%s was already processed; acknowledging it", message.description)
+        self.logger.info(
+            "%s was already processed; acknowledging it",
+            message.description,
+            extra=inbound_fields(message),
+        )
         return True
 
     def _call(self, message: InboundMessage[Any], last: Failure | None) -> Failure | None:
@@ -219,14 +224,20 @@ class MessageProcessor:
             if is_outage(error):
                 self._monitor.report_outage(message, error)
             else:
-                self.logger.warning("%s will be retried: %s", message.description, error)
+                self.logger.warning(
+                    "%s will be retried: %s",
+                    message.description,
+                    error,
+                    extra=inbound_fields(message, failure.attempts + 1),
+                )
             return failure
         is_last = message.is_last_attempt or error is message.rejection or is_final(error)
         failure = self.redeliveries.failed(message.key, error, is_final=is_last)
         failure.outcomes = done
         self.consumption.count_failure(message.event_type, error, done=done, final=failure.is_final)
         if not failure.is_final:
-            report_failed_try(self.logger, message.description, failure, self.redeliveries)
+            logger = logging.LoggerAdapter(self.logger, inbound_fields(message, failure.attempts))
+            report_failed_try(logger, message.description, failure, self.redeliveries)
         return failure
 
     def _dead_letter(
@@ -242,7 +253,9 @@ class MessageProcessor:
             self.logger.exception(
                 "%s could not be dead-lettered; it blocks later messages until a retry succeeds",
                 message.description,
+                extra=inbound_fields(message, failure.attempts),
             )
             return False
-        report_dead_letter(self.logger, message.description, failure, group=self.consumption.group)
+        logger = logging.LoggerAdapter(self.logger, inbound_fields(message, failure.attempts))
+        report_dead_letter(logger, message.description, failure, group=self.consumption.group)
         return True

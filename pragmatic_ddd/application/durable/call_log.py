@@ -9,6 +9,7 @@ from pragmatic_ddd.application.durable.isolation import is_poison
 from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
 from pragmatic_ddd.application.durable.outcomes import Failure
 from pragmatic_ddd.application.durable.subscribers import DurableHandler
+from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.application.permanent_failures import is_permanent_failure
 from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, DeliveryStatus
@@ -36,6 +37,7 @@ def log_call(
         subscriber,
         outcome,
         describe_call(first, seconds),
+        extra=delivery_fields(first, subscriber),
     )
 
 
@@ -77,6 +79,7 @@ def log_failure(
         result.error,
         f" (same traceback as event {earlier_event})" if earlier_event else "",
         exc_info=(type(error), error, failure.frames) if has_traceback else None,
+        extra=delivery_fields(delivery, subscriber),
     )
 
 

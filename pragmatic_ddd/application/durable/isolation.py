@@ -21,6 +21,7 @@ from concurrent.futures import Future
 
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import CallSupervisor
+from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery
 
 _logger = logging.getLogger(__name__)
@@ -68,6 +69,7 @@ class Isolation:
                 "this process starts no other handler for up to a minute"
                 if is_last
                 else "it runs apart from other such events",
+                extra=delivery_fields(delivery, subscriber.name),
             )
             if is_last:
                 self._exclusive_until = time.monotonic() + _EXCLUSIVE_SECONDS

@@ -14,6 +14,7 @@ from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.leases import Leases
 from pragmatic_ddd.application.durable.loop_watch import LoopWatch
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
+from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.application.process import busy_pool_threads
 from pragmatic_ddd.application.threads import JoinableThread
@@ -65,6 +66,7 @@ class LateCalls:
                 "it finishes before this process exits, the event is handled again",
                 item.queue.subscriber,
                 item.delivery.message.message_id,
+                extra=delivery_fields(item.delivery, item.queue.subscriber),
             )
         if (error := self._leases.shutdown_error) is not None:
             _logger.log(

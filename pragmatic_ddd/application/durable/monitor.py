@@ -14,6 +14,7 @@ from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.durable.outcomes import Item
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.application.metrics import (
     report_stall,
     report_subscriber_backlogs,
@@ -185,6 +186,7 @@ class DeliveryMonitor:
                 item.queue.subscriber,
                 item.delivery.message.message_id,
                 self.slow_after.total_seconds(),
+                extra=delivery_fields(item.delivery, item.queue.subscriber),
             )
         stalls = {
             StallReason.DATABASE: self.scheduler.waiting_since,

@@ -51,6 +51,7 @@ from pragmatic_ddd.application.events.handler_errors import (
 )
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.inbox.watermark import new_message_id
+from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
 from pragmatic_ddd.application.metrics import report_throttling, report_timeout
 from pragmatic_ddd.application.outbox.backoff import Backoff
@@ -450,6 +451,7 @@ class _Attempt:
                 "subscriber %r will record its result later: %s",
                 self.subscriber.name,
                 error,
+                extra=delivery_fields(deliveries[0], self.subscriber.name),
             )
             return Outcome(unmarked=batch)
         return Outcome(finished=batch)
@@ -666,6 +668,7 @@ class _Attempt:
             first.message.message_id,
             call_log.describe_call(first, time.monotonic() - self.called_at),
             "; ".join([error_line(error), *_commit_notes(call)]),
+            extra=delivery_fields(first, self.subscriber.name),
         )
 
     def _release_frames(self, error: BaseException) -> None:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from pragmatic_ddd.application.durable.calls import Callback, HandlerCall, current_call
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber, IWorkers
 from pragmatic_ddd.application.events.handler_errors import release_frames
+from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
 from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd.errors import ClaimLostError
@@ -154,7 +155,7 @@ def _wait_until_settled(call: HandlerCall, workers: IWorkers) -> None:
 
 def _end(call: HandlerCall, running: _Running) -> None:
     skipped = [
-        delivery.message.message_id
+        delivery
         for queue in running.queues
         if queue.is_revoked
         for delivery in queue.deliveries[queue.finished :][:1]
@@ -166,6 +167,7 @@ def _end(call: HandlerCall, running: _Running) -> None:
         _logger.warning(
             "event %s was skipped, but subscriber %r is still running, and cannot be stopped. Its "
             "session can no longer commit, but its other effects continue until it returns",
-            ", ".join(skipped),
+            ", ".join(delivery.message.message_id for delivery in skipped),
             call.subscriber,
+            extra=delivery_fields(skipped[0], call.subscriber) if skipped else None,
         )

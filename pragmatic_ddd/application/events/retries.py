@@ -5,6 +5,7 @@ import logging
 import threading
 import time
 from collections import OrderedDict
+from typing import TypeAlias
 
 import attrs
 from attrs import validators
@@ -12,6 +13,8 @@ from attrs import validators
 from pragmatic_ddd.application.events.consumption import SubscribersFailedError
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.ports.consumer import Failure as Failure  # noqa: PLC0414  # released here
+
+_Logger: TypeAlias = logging.Logger | logging.LoggerAdapter[logging.Logger]
 
 # Beyond this number, messages that were abandoned, such as to another consumer, are forgotten.
 _MAX_TRACKED_MESSAGES = 1000
@@ -110,7 +113,7 @@ class Redeliveries:
 
 
 def report_failed_try(
-    logger: logging.Logger, where: object, failure: Failure, redeliveries: Redeliveries
+    logger: _Logger, where: object, failure: Failure, redeliveries: Redeliveries
 ) -> None:
     """Log a warning for an attempt that will be retried. Only the first has a traceback.
 
@@ -131,7 +134,7 @@ def report_failed_try(
 
 
 def report_dead_letter(
-    logger: logging.Logger, where: object, failure: Failure, *, group: str | None = None
+    logger: _Logger, where: object, failure: Failure, *, group: str | None = None
 ) -> None:
     """Log an error, with a traceback, for a message that was dead-lettered.
 

@@ -16,6 +16,7 @@ import attrs
 from pragmatic_ddd.application.arguments import check_class, is_callable, of_type, offers, safe_repr
 from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import is_redriven
+from pragmatic_ddd.application.message_context import event_fields
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import is_true, synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
@@ -91,6 +92,7 @@ class StateSubscriber(Generic[EventT, AggregateT]):
                         event.event_id,
                         aggregate.aggregate_name,
                         self.id_of(event),
+                        extra=event_fields(event),
                     )
                 if offers(work, IWaitsForReplicas):
                     work._wait_until_replicated(aggregate)  # noqa: SLF001

@@ -18,6 +18,7 @@ from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import arrival_of, fetched_arrival_of
 from pragmatic_ddd.application.inbox.gap_policies import Wait
 from pragmatic_ddd.application.inbox.recent_events import RecentEvents
+from pragmatic_ddd.application.message_context import event_fields
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventGapError
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IGapPolicy, IInbox
@@ -63,7 +64,12 @@ class OnceSubscriber(Generic[EventT, WorkT]):
         if isinstance(result, EventGap):
             raise _gap_error(result)
         if result is Handling.REPEATED:
-            _logger.debug("event %s was already handled by %s", event.event_id, self.subscriber)
+            _logger.debug(
+                "event %s was already handled by %s",
+                event.event_id,
+                self.subscriber,
+                extra=event_fields(event, self.subscriber),
+            )
             _recent_events.warn_if_different(self.subscriber, event)
         else:
             _recent_events.add(self.subscriber, event)

@@ -9,6 +9,7 @@ import logging
 import threading
 from collections import OrderedDict
 
+from pragmatic_ddd.application.message_context import event_fields
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.domain.events import DomainEvent
 
@@ -49,4 +50,5 @@ class RecentEvents:
                 dropped.aggregate_id,
                 dropped.event_id,
                 *handled,
+                extra=event_fields(dropped, subscriber),
             )

@@ -14,6 +14,7 @@ from typing import Final, TypeGuard
 
 import attrs
 
+from pragmatic_ddd.application.message_context import handled_event_fields
 from pragmatic_ddd.errors import UnplacedEventError
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.inbox import Arrival
@@ -155,4 +156,5 @@ def _warn(arrival: Arrival, reason: str) -> None:
         arrival.place,
         arrival.subscriber,
         reason,
+        extra=handled_event_fields(arrival.message_id, arrival.subscriber),
     )

@@ -13,6 +13,7 @@ from attrs import validators
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.message_context import (
+    event_fields,
     handled_correlation_id,
     headers_given_to,
     headers_inherited_by,
@@ -213,6 +214,7 @@ class EventEncoding:
             event.event_id,
             event.event_type,
             CORRELATION_ID,
+            extra=event_fields(event),
         )
 
 

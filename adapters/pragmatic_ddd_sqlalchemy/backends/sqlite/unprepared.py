@@ -23,6 +23,8 @@ import sqlalchemy as sa
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
+from pragmatic_ddd.application.durable.calls import current_call
+from pragmatic_ddd.application.message_context import handled_event_fields
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd_sqlalchemy.backends.sqlite.writer_queue import WriterQueue
 
@@ -93,12 +95,16 @@ def reporting_long_lock(key: tuple[str, ...], reminder: Reminder) -> Iterator[No
     finally:
         seconds = time.monotonic() - started
         if seconds >= _LONG_LOCK_SECONDS and reminder.take():
+            call = current_call.get()
             _logger.warning(
                 "the handler of event %s held SQLite's write lock for %.0f s, so other writes can "
                 'fail with "database is locked". It takes the lock at the first use of its session '
                 "parameter: make slow calls before that, or read in a session of your own",
                 " ".join(key),
                 seconds,
+                extra=handled_event_fields(key[-1], call.subscriber if call else None)
+                if key
+                else None,
             )
 
 

@@ -15,6 +15,7 @@ from pragmatic_ddd.application.arguments import (
     check_type,
     checked_ids,
 )
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.outbox_message import OutboxEntry, OutboxMessage
@@ -212,7 +213,13 @@ class JobOperations:
         now = OutboxOperations(store).database_time()
         copy = declarations.copy_of(message, new_id or uuid7_text(), now)
         self._transactions.write(lambda connection: store.store_in(connection, [copy]))
-        _logger.info("%r enqueued job %r again as %s", by, message_id, copy.message_id)
+        _logger.info(
+            "%r enqueued job %r again as %s",
+            by,
+            message_id,
+            copy.message_id,
+            extra=message_fields(copy),
+        )
         return copy.message_id
 
     def cancel(

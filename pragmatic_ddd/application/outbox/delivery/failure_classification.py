@@ -25,6 +25,7 @@ from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.application.periodic import Reminder
@@ -256,7 +257,10 @@ class ResultClassifier:
             self._log_failure(claimed, response, outcome, counted=counted)
         else:
             _logger.error(
-                "message %s: unexpected error", claimed.message.message_id, exc_info=response
+                "message %s: unexpected error",
+                claimed.message.message_id,
+                exc_info=response,
+                extra=message_fields(claimed.message, attempt=claimed.attempts + 1),
             )
             self._add_failure(claimed, response, outcome, final=False)
         return False
@@ -313,6 +317,7 @@ class ResultClassifier:
             _describe(error),
             # The cause of this class is the error of an in-process subscriber, if any.
             exc_info=error.__cause__ if type(error) is EventPublishError else None,
+            extra=message_fields(message, attempt=claimed.attempts + 1),
         )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.application.metrics import report_confirmed
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore
@@ -157,6 +158,7 @@ class BatchResults:
             message.aggregate_id,
             failed.claimed.attempts + failed.counted,
             failed.error,
+            extra=message_fields(message, attempt=failed.claimed.attempts + 1),
         )
 
 

@@ -17,6 +17,7 @@ from typing import TypeVar
 
 import attrs
 
+from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults, Sender
 from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery, join
@@ -47,6 +48,7 @@ def log_slow_send(path: PublishPath, claimed: ClaimedMessage, timeout: dt.timede
         message.aggregate_type,
         message.aggregate_id,
         timeout.total_seconds(),
+        extra=message_fields(message, attempt=claimed.attempts + 1),
     )
 
 

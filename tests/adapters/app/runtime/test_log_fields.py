@@ -1,0 +1,150 @@
+"""A record about one event has its id, name, subscriber, attempt and correlation id as fields."""
+
+import ast
+import datetime as dt
+import json
+import logging
+import re
+import secrets
+
+import pytest
+import redis
+import sqlalchemy as sa
+
+from pragmatic_ddd_app import Application, Job, Retry, Router, enqueue
+from tests import servers
+from tests.adapters.sqlalchemy.durable.service import Step, publish
+from tests.script import ROOT
+from tests.waiting import eventually
+
+SECRET = "4111-1111"
+_ABOUT_ONE_EVENT = re.compile(r"\b(?<!recurring )(event|message|job|delivery) %[sr]")
+
+
+class Charge(Job, name="fields.charge"):
+    card: str
+
+
+class JsonLines(logging.Handler):
+    """Writes every attribute of a record, as the common JSON formatters do."""
+
+    def __init__(self):
+        super().__init__()
+        self.lines = []
+
+    def emit(self, record):
+        attributes = vars(record) | {"message": record.getMessage()}
+        self.lines.append(json.dumps(attributes, default=repr))
+
+    def fields(self):
+        records = [json.loads(line) for line in self.lines]
+        prefix = "pragmatic_ddd_"
+        return [
+            {key.removeprefix(prefix): record[key] for key in record if key.startswith(prefix)}
+            for record in records
+            if "pragmatic_ddd_event_id" in record
+        ]
+
+
+@pytest.fixture
+def log(caplog):
+    caplog.set_level(logging.DEBUG, "pragmatic_ddd")
+    handler = JsonLines()
+    logging.getLogger().addHandler(handler)
+    yield handler
+    logging.getLogger().removeHandler(handler)
+
+
+@pytest.fixture(autouse=True)
+def host_factory():
+    """Set the same attribute as asgi-correlation-id, which ``extra`` must not overwrite."""
+    default = logging.getLogRecordFactory()
+
+    def with_correlation_id(*arguments, **options):
+        record = default(*arguments, **options)
+        record.correlation_id = "the host's"
+        return record
+
+    logging.setLogRecordFactory(with_correlation_id)
+    yield
+    logging.setLogRecordFactory(default)
+
+
+def test_each_call_of_a_durable_subscriber_has_the_fields(new_engine, log):
+    job = Charge(card=SECRET)
+    router = Router()
+    calls = []
+
+    @router.subscriber("payments", retry=Retry(first_delay=dt.timedelta(milliseconds=1)))
+    def charge(job: Charge) -> None:
+        calls.append(job)
+        if len(calls) == 1:
+            raise TimeoutError
+
+    with Application.service("shop", new_engine(), metadata=sa.MetaData(), routers=[router]) as app:
+        with app.session() as session, session.begin():
+            enqueue(session, job, headers={"correlation-id": "request-7"})
+        eventually(lambda: len(calls) == 2)
+
+    common = {
+        "event_id": job.event_id,
+        "event_name": "fields.charge",
+        "subscriber": "payments",
+        "correlation_id": "request-7",
+    }
+    assert log.fields() == [common | {"attempt": 1}, common | {"attempt": 2}]
+    assert not any(SECRET in line for line in log.lines)
+    assert all(json.loads(line)["correlation_id"] == "the host's" for line in log.lines)
+
+
+@pytest.mark.service("redis")
+def test_a_retry_on_a_broker_has_the_fields(new_engine, log):
+    topic = f"fields-{secrets.token_hex(4)}"
+    app = Application.service(
+        topic,
+        new_engine(),
+        metadata=sa.MetaData(),
+        events=[Step],
+        durable=False,
+        broker=servers.redis_url(),
+        topic=topic,
+    )
+
+    @app.subscriber("ship")
+    def ship(event: Step) -> None:
+        raise TimeoutError
+
+    with app:
+        publish(app, "a1")
+        eventually(log.fields)
+    with redis.Redis.from_url(servers.redis_url()) as client:
+        client.delete(*client.keys(f"*{topic}*"))
+
+    fields = log.fields()[0]
+    assert (fields["event_name"], fields["attempt"]) == ("durable.step", 1)
+    assert fields["event_id"] == fields["correlation_id"] is not None
+
+
+def test_every_record_that_names_an_event_passes_its_fields():
+    sources = [*(ROOT / "pragmatic_ddd").rglob("*.py"), *(ROOT / "adapters").rglob("*.py")]
+    calls = [
+        (path, node)
+        for path in sources
+        if "logger." in (text := path.read_text())
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Call) and _names_an_event(node)
+    ]
+
+    assert len(calls) > 20
+    assert [
+        f"{path.relative_to(ROOT)}:{call.lineno}"
+        for path, call in calls
+        if not any(keyword.arg == "extra" for keyword in call.keywords)
+    ] == []
+
+
+def _names_an_event(call):
+    if not isinstance(call.func, ast.Attribute) or "logger" not in ast.unparse(call.func.value):
+        return False
+    texts = [argument.value for argument in call.args[:2] if isinstance(argument, ast.Constant)]
+    return any(_ABOUT_ONE_EVENT.search(str(text)) for text in texts)
