@@ -186,6 +186,8 @@ class Runtime:
     def _is_idle(self) -> bool:
         scheduler = self.durable.scheduler if self.durable and self.durable.consumes else None
         activity = scheduler and scheduler.activity
+        if scheduler is not None and scheduler.is_busy():  # saves the queries below
+            return False
         if self.timers is not None and not self.timers.is_idle():
             return False
         if self.durable and self.durable.loading and not self.durable.loading.is_idle():

@@ -98,7 +98,8 @@ class Wiring:
         self.store = self._new_store(archive_table, mode) if store is None else store
         check_store(self.store, self.engine)
         self.settings = cdc.with_mode(messaging.settings, self.store.mode)
-        self.relay_config.check_relay(self.store, messaging.inspected.longest_call)
+        self._store_limits = self.relay_config
+        self._store_limits.check_relay(self.store, messaging.inspected.longest_call)
         EagerPoolConfig.bind(self.settings)
         self.roles = checked_roles(roles, has_broker=messaging.has_broker)
         self.notifier = CommitNotifier(expects_start=bool(self.roles))
@@ -134,7 +135,7 @@ class Wiring:
     def limited_store(self) -> SqlAlchemyOutboxStore:
         """Return the store with a timeout on each call."""
         store = with_limits(
-            self.store, self.relay_config, self.messaging.metrics, PublishPath.RELAY
+            self.store, self._store_limits, self.messaging.metrics, PublishPath.RELAY
         )
         return cast("SqlAlchemyOutboxStore", store)
 

@@ -4,6 +4,7 @@ import contextlib
 import datetime as dt
 import difflib
 import functools
+import functools
 import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
@@ -44,6 +45,7 @@ _BUILT_IN = (*_RESERVED, "KAFKA", "RABBITMQ", "REDIS", "ROCKETMQ", "ROCKETMQ_GRP
 # Kubernetes sets these for every service, such as one named outbox-relay.
 _SERVICE_LINK = re.compile(r"_(SERVICE_HOST$|SERVICE_PORT|PORT$|PORT_\d)")
 _MIN_SIMILARITY = 0.8
+_CACHED_CONFIGS = 128  # each start of an application binds about 15
 
 
 def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: str) -> ConfigT:
@@ -72,10 +74,10 @@ def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: st
             variable, or the source has no ``get`` method.
     """
     check_port("source", source, IConfigurationSource)
-    _check_variable_collisions(config_type, prefix)
+    keys = _keys(config_type, prefix)
     binder = _Binder(source)
     config = binder.config(config_type, prefix, None)
-    warn_of_unknown_keys(source, prefix, list(_keys(config_type, prefix)), reported=binder.unknown)
+    warn_of_unknown_keys(source, prefix, keys, reported=binder.unknown)
     if binder.problems:
         raise ConfigurationError(binder.problems)
     return cast(ConfigT, config)  # None only if there were problems
@@ -190,7 +192,8 @@ class _Binder:
         return origin_of(self.source, key)
 
 
-def _fields(kind: type[attrs.AttrsInstance], prefix: str) -> dict[str, _Field]:
+@functools.lru_cache(maxsize=_CACHED_CONFIGS)
+def _fields(kind: type[attrs.AttrsInstance], prefix: str) -> Mapping[str, _Field]:
     """Return the fields that a constructor takes, with their types, by key."""
     types = get_type_hints(kind)
     return {
@@ -200,26 +203,25 @@ def _fields(kind: type[attrs.AttrsInstance], prefix: str) -> dict[str, _Field]:
     }
 
 
-def _check_variable_collisions(kind: type[attrs.AttrsInstance], prefix: str) -> None:
-    """Reject pairs such as ``mail_host`` and ``mail.host``, even if the source is a file."""
+@functools.lru_cache(maxsize=_CACHED_CONFIGS)
+def _keys(kind: type[attrs.AttrsInstance], prefix: str) -> tuple[str, ...]:
+    """Return the keys of all settings, including those of nested configs.
+
+    Raises:
+        TypeError: Two keys are the same variable, as ``mail_host`` and ``mail.host`` are. That is
+            rejected even if the source is a file.
+    """
     by_variable: dict[str, str] = {}
-    for key in _keys(kind, prefix):
-        other = by_variable.setdefault(variable_of(key), key)
-        if other != key:
-            raise TypeError(
-                f"{other} and {key} would both be the environment variable {variable_of(key)}: "
-                "rename one of the fields"
-            )
-
-
-def _keys(kind: type[attrs.AttrsInstance], prefix: str) -> Iterator[str]:
-    """Yield the keys of all settings, including those of nested configs."""
-    for key, (_, field_type) in _fields(kind, prefix).items():
+    for own_key, (_, field_type) in _fields(kind, prefix).items():
         nested = _config_type(field_type)
-        if nested is None:
-            yield key
-        else:
-            yield from _keys(nested, key)
+        for key in [own_key] if nested is None else _keys(nested, own_key):
+            other = by_variable.setdefault(variable_of(key), key)
+            if other != key:
+                raise TypeError(
+                    f"{other} and {key} would both be the environment variable "
+                    f"{variable_of(key)}: rename one of the fields"
+                )
+    return tuple(by_variable.values())
 
 
 def _init_name(field: "attrs.Attribute[Any]") -> str:

@@ -2,7 +2,6 @@
 
 import codecs
 import os
-import re
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -208,4 +207,4 @@ def variables_of(source: IConfigurationSource) -> Collection[tuple[str, str]]:
 
 def variable_of(key: str) -> str:
     """Return the name of the environment variable of a key, without a prefix."""
-    return re.sub(r"[.-]", "_", key).upper()
+    return key.replace(".", "_").replace("-", "_").upper()

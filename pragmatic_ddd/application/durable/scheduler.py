@@ -222,10 +222,15 @@ class DeliveryScheduler:
             item: at for buffer in self._buffers.values() for item, at in buffer.running().items()
         }
 
+    def is_busy(self) -> bool:
+        """Return whether it holds a queue, and then hurry the release. It sends no statement."""
+        if has_claims := self._has_claims():
+            self._wake_up.notify()
+        return has_claims
+
     def is_idle(self) -> bool:
         """Return whether no delivery for these subscribers is due, or running in any process."""
-        if self._has_claims():
-            self._wake_up.notify()
+        if self.is_busy():
             return False
         requests = [
             buffer.subscriber.request(1)
