@@ -4,7 +4,6 @@ import contextlib
 import datetime as dt
 import difflib
 import functools
-import functools
 import logging
 import re
 from collections.abc import Collection, Iterator, Mapping

@@ -65,6 +65,7 @@ def log_failure(
             subscriber, error, result.traceback or "", message.message_id
         )
     has_traceback = is_dead or (is_first and earlier_event is None)
+    frames = from_user_frame(error, failure.handler_package)
     # Without using attempts, it would never be reported as a dead letter.
     is_stuck = not result.counted and is_permanent_failure(error)
     _failure_logger.log(
@@ -78,7 +79,7 @@ def log_failure(
         describe_call(delivery, failure.seconds, used),
         result.error,
         f" (same traceback as event {earlier_event})" if earlier_event else "",
-        exc_info=(type(error), error, failure.frames) if has_traceback else None,
+        exc_info=(type(error), error, frames) if has_traceback else None,
         extra=delivery_fields(delivery, subscriber),
     )
 

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from types import TracebackType
 from typing import NamedTuple
 
 import attrs
@@ -23,14 +22,15 @@ class Failure:
 
     Attributes:
         result: What the release of the queue stores.
-        frames: The error's traceback, from the user's code on.
+        handler_package: Where the logged part of the error's traceback begins. Keeping that part
+            here would keep the handler's variables alive.
         seconds: How long the call took, or ``None`` if the failure was not a call's.
     """
 
     item: Item
     error: Exception
     result: DeliveryResult
-    frames: TracebackType | None
+    handler_package: str
     seconds: float | None
 
 

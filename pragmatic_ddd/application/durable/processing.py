@@ -573,7 +573,8 @@ class _Attempt:
         self, item: Item, error: Exception, result: DeliveryResult, call: HandlerCall | None = None
     ) -> Failure:
         """Add the details that are stored with a result."""
-        frames = call_log.from_user_frame(error, call.stack.package if call else "")
+        package = call.stack.package if call else ""
+        frames = call_log.from_user_frame(error, package)
         # A saga notes which event has failed, if that is not the delivered one.
         notes = getattr(error, "__notes__", ()) if self.saga_key else ()
         if not result.is_committed_early:
@@ -591,7 +592,9 @@ class _Attempt:
             open_marks=[mark for mark in marks if mark.delivery.queue_key == item.queue.key],
         )
         seconds = None if call is None else time.monotonic() - self.called_at
-        return Failure(item=item, error=error, result=result, frames=frames, seconds=seconds)
+        return Failure(
+            item=item, error=error, result=result, handler_package=package, seconds=seconds
+        )
 
     def _apply(self, outcome: Outcome) -> None:
         """Change the queues, and report the failures."""
