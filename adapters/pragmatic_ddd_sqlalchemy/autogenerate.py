@@ -32,6 +32,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     PARTIAL_INDEX,
     index_name,
 )
+from pragmatic_ddd_sqlalchemy.table_catalog import definition_of
 from pragmatic_ddd_sqlalchemy.tables import DDL
 from pragmatic_ddd_sqlalchemy.versioned import OPTIONAL_DEFAULT
 
@@ -168,9 +169,6 @@ def _outbox_for(context: AutogenContext, table: sa.Table) -> sa.Table | None:
 
 def _is_kept(live: object) -> bool:
     """Return whether the library needs a reflected object that the target metadata lacks."""
-    # Not at the top: this module can be imported while the tables are still being defined.
-    from pragmatic_ddd_sqlalchemy.table_catalog import definition_of
-
     if not isinstance(live, sa.Table | sa.Column | sa.Index | sa.UniqueConstraint):
         return False
     table = live if isinstance(live, sa.Table) else live.table

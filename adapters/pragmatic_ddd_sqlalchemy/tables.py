@@ -9,9 +9,7 @@ statements for a hand-written migration::
 """
 
 import datetime as dt
-import importlib
-import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import sqlalchemy as sa
@@ -66,12 +64,15 @@ _DIALECT_URLS = {
     "sqlite": "sqlite://",
 }
 
+on_outbox_table: list[Callable[[], None]] = []  # called by each call of ``outbox_table``
+
 
 def outbox_table(
     metadata: sa.MetaData, name: str = "outbox_message", schema: str | None = None
 ) -> sa.Table:
     """Define the outbox table in your metadata; its indexes are named after the table."""
-    _extend_alembic()
+    for listener in on_outbox_table:
+        listener()
     if (existing := existing_table(metadata, name, schema, OUTBOX_DDL)) is not None:
         return existing
     table: sa.Table = sa.Table(
@@ -363,12 +364,6 @@ def instant() -> sa.types.TypeEngine[dt.datetime]:
     return sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), *MYSQL)
 
 
-def _extend_alembic(*_: object) -> None:
-    """Register the autogenerate support, unless this process does not use Alembic."""
-    if "alembic.operations" in sys.modules:
-        importlib.import_module("pragmatic_ddd_sqlalchemy.autogenerate")
-
-
 def existing_table(
     metadata: sa.MetaData, name: str, schema: str | None, kind: str
 ) -> sa.Table | None:
@@ -489,6 +484,3 @@ def create_statements(table: sa.Table, dialect_name: str) -> list[str]:
 
 metadata = sa.MetaData()
 outbox_message = outbox_table(metadata)
-
-# Alembic may be imported later. It reflects a table before it proposes to drop or change it.
-sa.event.listen(sa.Table, "column_reflect", _extend_alembic)

@@ -27,6 +27,7 @@ from pragmatic_ddd_orjson import ValueCodecs
 from tests.databases import EVERY_DATABASE, is_mysql, own_database
 from tests.script import run_program
 
+_PROGRAMS = "tests.adapters.sqlalchemy.programs.autogenerate"
 _ON_MARIADB = pytest.mark.service("mariadb")
 _ON_POSTGRESQL = pytest.mark.service("postgresql")
 _NAMING = {
@@ -342,7 +343,15 @@ def test_the_alembic_command_needs_only_the_target_metadata(tmp_path):
 
 
 @pytest.mark.extended
-def test_alembic_is_optional_and_may_be_imported_after_the_package():
-    done = run_program("tests.adapters.sqlalchemy.programs.autogenerate:import_alembic_last")
+@pytest.mark.parametrize(
+    "program",
+    [
+        f"{_PROGRAMS}:import_alembic_first",
+        f"{_PROGRAMS}:import_alembic_before_the_outbox_is_defined",
+        f"{_PROGRAMS}:import_alembic_last",
+    ],
+)
+def test_alembic_is_optional_and_may_be_imported_before_or_after_the_package(program):
+    done = run_program(program)
 
     assert done.returncode == 0, done.stderr
