@@ -11,6 +11,8 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session
 
+from pragmatic_ddd._orm import id_columns, key_columns
+from pragmatic_ddd.domain.entity import canonical_text, composite_key_of
 from pragmatic_ddd.domain.typed_ids import (
     IdClass,
     column_id_class,
@@ -19,6 +21,17 @@ from pragmatic_ddd.domain.typed_ids import (
     id_class_of,
 )
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
+
+
+def omitted_key_columns(aggregate: object, aggregate_id: str) -> list[str]:
+    """Return the columns of a composite key whose values do not occur in a computed ``id``."""
+    if id_columns(aggregate) or not (key := composite_key_of(aggregate)):
+        return []
+    return [
+        column.name
+        for column, value in zip(key_columns(aggregate), key, strict=True)
+        if str(value) not in aggregate_id and canonical_text(value) not in aggregate_id
+    ]
 
 
 def identity_of(mapper: Mapper[Any], aggregate_id: object, session: Session) -> object:

@@ -2,8 +2,8 @@
 
 import logging
 
+from pragmatic_ddd._orm import session_of
 from pragmatic_ddd.domain.aggregate import AggregateRoot, pending_state, untracked_observer
-from pragmatic_ddd.domain.model import ORM_STATE
 
 _logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ def _is_forgotten(aggregate: AggregateRoot) -> bool:
     # With a broken rule, it was left out on purpose.
     if not (pending.is_untracked and pending.events) or pending.broken_rules:
         return False
-    return getattr(vars(aggregate).get(ORM_STATE), "session", None) is None
+    return session_of(aggregate) is None
 
 
 def _warn(aggregates: list[AggregateRoot]) -> None:

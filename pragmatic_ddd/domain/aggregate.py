@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import attrs
 
+from pragmatic_ddd._orm import ORM_STATE, is_in_session
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.broken_rules import BrokenRule, MessageCode
 from pragmatic_ddd.domain.callables import check_synchronous, synchronous_result
@@ -21,7 +22,7 @@ from pragmatic_ddd.domain.entity import Entity, id_of, is_identified_by
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.hidden_members import warn_of_hidden_members
-from pragmatic_ddd.domain.model import ORM_STATE, is_pydantic_model
+from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.domain.operations import (
     EntityOperation,
@@ -452,8 +453,7 @@ class AggregateRoot(Entity):
         if _OBSERVER in fields:
             observer = fields[_OBSERVER]
         else:
-            is_in_session = getattr(fields.get(ORM_STATE), "session_id", None)
-            observer = _Pending.default_observer if is_in_session else None
+            observer = _Pending.default_observer if is_in_session(self) else None
         if ORM_STATE not in fields:
             pending = _pending_of(self)
             version = self.old_version

@@ -18,6 +18,7 @@ from typing import Any, TypeAlias, cast
 
 import attrs
 
+from pragmatic_ddd._orm import is_unmapped_subclass
 from pragmatic_ddd.domain.annotations import annotations_of, signature_of
 
 _Init: TypeAlias = Callable[..., None]
@@ -114,7 +115,7 @@ def watch_subclasses(mapped_class: type) -> None:
     """Let the subclasses of a class that was just mapped explain why they cannot be created."""
     subclasses: list[type] = mapped_class.__subclasses__()
     for subclass in subclasses:
-        if _CONSTRUCTOR in vars(subclass) and _is_unmapped_subclass(subclass):
+        if _CONSTRUCTOR in vars(subclass) and is_unmapped_subclass(subclass):
             type.__setattr__(subclass, "__init__", _CompletedOnUse(vars(subclass)[_CONSTRUCTOR]))
             watch_subclasses(subclass)
 
@@ -171,19 +172,15 @@ class _CompletedOnUse:
     def __get__(self, instance: object, owner: type | None = None) -> object:
         cls = self.constructor.owner
         function = self.constructor.complete()
-        if instance is not None and _is_unmapped_subclass(type(instance)):
+        if instance is not None and is_unmapped_subclass(type(instance)):
             return functools.partial(_construct_unmapped_subclass, function, instance)
-        if vars(cls).get("__init__") is self and not _is_unmapped_subclass(cls):
+        if vars(cls).get("__init__") is self and not is_unmapped_subclass(cls):
             type.__setattr__(cls, "__init__", function)
         return function.__get__(instance, owner)
 
     def __call__(self, /, *args: object, **kwargs: object) -> None:
         """Serve a class decorator that has taken this object from ``vars(cls)``."""
         self.constructor.complete()(*args, **kwargs)
-
-
-def _is_unmapped_subclass(cls: type) -> bool:
-    return hasattr(cls, "__mapper__") and "__mapper__" not in vars(cls)
 
 
 def _construct_unmapped_subclass(

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import attrs
 
-from pragmatic_ddd.domain.entity import Entity
+from pragmatic_ddd.domain.entity import is_entity_class
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.model import is_pydantic_model
 
@@ -31,7 +31,8 @@ _IMMUTABLE = frozenset({str, int, float, bool, bytes, type(None), dt.datetime, D
 def snapshot_of(event: EventT) -> EventT:
     """Return an equal event that shares no mutable value, or the same event if it has none.
 
-    Entities, mapped objects and objects that compare by identity are references: not copied.
+    Entities, mapped objects and objects that compare by identity are references: not copied. A
+    copy of a mapped object would lack its expired and generated attributes.
     """
     for value in event.__dict__.values():
         kind = type(value)
@@ -62,7 +63,7 @@ def _copier(kind: type[Any]) -> _Copier | None:
         return _copy_items
     if kind is dict:
         return lambda entries, memo: {key: _snapshot(item, memo) for key, item in entries.items()}
-    if not _overrides(kind, "__eq__") or issubclass(kind, enum.Enum) or _is_entity(kind):
+    if not _overrides(kind, "__eq__") or issubclass(kind, enum.Enum) or is_entity_class(kind):
         return None
     is_hashable = issubclass(kind, Hashable)
     is_frozen = is_hashable and _overrides(kind, "__setattr__")
@@ -75,11 +76,6 @@ def _copier(kind: type[Any]) -> _Copier | None:
     else:
         return None if is_hashable else _copy_other
     return _fields_copier(names, is_frozen=is_frozen)
-
-
-def _is_entity(kind: type) -> bool:
-    # A copy of a mapped object would lack its expired and generated attributes.
-    return issubclass(kind, Entity) or hasattr(kind, "__mapper__")
 
 
 def _overrides(kind: type, method: str) -> bool:
@@ -114,7 +110,7 @@ def _fields_copier(names: list[str], *, is_frozen: bool) -> _Copier:
 def _copy_other(value: object, _: _Memo) -> object:
     if isinstance(value, Mapping | Sequence | AbstractSet):
         items = value.values() if isinstance(value, Mapping) else value
-        if any(map(_is_entity, set(map(type, items)))):  # such as an ORM relationship
+        if any(map(is_entity_class, set(map(type, items)))):  # such as an ORM relationship
             return value
     try:
         return copy.deepcopy(value)

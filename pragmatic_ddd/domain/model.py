@@ -3,21 +3,19 @@
 The attrs options that an entity needs (no slots, no value equality, keyword-only) are easy to get
 wrong, so the base class sets them.
 
-SQLAlchemy declarative classes, including SQLModel classes, keep their own constructor. They are
-detected by attribute names, without importing SQLAlchemy or pydantic.
+SQLAlchemy declarative classes, including SQLModel classes, keep their own constructor.
 """
 
-import contextlib
-import functools
 import inspect
 import logging
 import sys
 import warnings
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, ClassVar, Self, cast, dataclass_transform
 
 import attrs
 
+from pragmatic_ddd._orm import is_declarative, safe_when_unloaded
 from pragmatic_ddd.domain.annotations import annotations_of, signature_of
 from pragmatic_ddd.domain.constructors import (
     convert_dataclass_fields,
@@ -26,8 +24,6 @@ from pragmatic_ddd.domain.constructors import (
 )
 
 _logger = logging.getLogger(__name__)
-
-ORM_STATE = "_sa_instance_state"  # the attribute in which SQLAlchemy keeps an InstanceState
 
 _ATTRS_FIELDS = "__attrs_attrs__"  # the documented marker of an attrs class
 _NOT_A_FIELD: object = ClassVar[Any]
@@ -45,15 +41,14 @@ class MutableModel:
     """
 
     def __init_subclass__(cls, *, init: bool | None = None) -> None:
-        is_declarative = _is_declarative(cls)
         # Check this first: SQLAlchemy wraps the constructor when it maps the class.
-        if is_declarative and not _is_declarative(_constructor_owner(cls)):
+        if is_declarative(cls) and not is_declarative(_constructor_owner(cls)):
             raise TypeError(
                 f"{cls.__name__}: put the declarative base first, as in "
                 f"class {cls.__name__}(Base, AggregateRoot), so that its constructor is used"
             )
         super().__init_subclass__()
-        if not is_declarative:
+        if not is_declarative(cls):
             define_entity(cls, init=init)
         elif not _is_processed(cls):
             type.__setattr__(cls, _ATTRS_FIELDS, _InheritedFields())
@@ -101,31 +96,6 @@ def _check_positional(cls: type[Any], count: int) -> None:
         f"{cls.__name__} takes only keyword arguments, got {count} positional: "
         f"write {cls.__name__}({example})"
     )
-
-
-def safe_when_unloaded(describe: Callable[[Any], str]) -> Callable[[Any], str]:
-    """Wrap a ``__repr__`` so that it shows the primary key if the ORM cannot load an attribute."""
-
-    @functools.wraps(describe)
-    def describe_safely(self: object) -> str:
-        state = vars(self).get(ORM_STATE)
-        if state is None or state.identity is None or not state.unloaded:
-            try:
-                return describe(self)
-            except AttributeError as error:
-                if state is None or error.name != "id" or error.obj is not self:
-                    raise
-            # The class inherits the field id, but its primary key has another name.
-            parts = state.mapper.primary_key_from_instance(self)
-            return f"{type(self).__name__}(id={parts[0] if len(parts) == 1 else parts!r})"
-        # An AsyncSession cannot load implicitly, and trying to may cost it the connection.
-        if not (state.expired_attributes and state.async_session):
-            with contextlib.suppress(Exception):  # detached, deleted, or the transaction has failed
-                return describe(self)
-        key = state.identity[0] if len(state.identity) == 1 else state.identity
-        return f"{type(self).__name__}(id={key!r}, <not loaded>)"
-
-    return describe_safely
 
 
 def has_attrs_fields(cls: type) -> bool:
@@ -215,8 +185,3 @@ def _is_processed(cls: type) -> bool:
 def _constructor_owner(cls: type) -> type:
     """Return the class that defines the constructor of ``cls``."""
     return next(owner for owner in cls.__mro__ if "__init__" in vars(owner))
-
-
-def _is_declarative(cls: type) -> bool:
-    """Return whether a SQLAlchemy declarative base provides the fields and constructor."""
-    return hasattr(cls, "_sa_registry")

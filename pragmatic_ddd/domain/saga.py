@@ -1,7 +1,6 @@
 """Sagas: aggregates that react to the events of other aggregates, and to their own timeouts."""
 
 import contextlib
-import copy
 import inspect
 import uuid
 from collections.abc import Callable
@@ -9,17 +8,12 @@ from typing import Any, Literal, Self, TypeVar
 
 import attrs
 
+from pragmatic_ddd._orm import assign_column_defaults, is_mapped, key_columns
 from pragmatic_ddd.domain.aggregate import AggregateRoot, add_pending
 from pragmatic_ddd.domain.callables import check_synchronous, takes_arguments
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH
 from pragmatic_ddd.domain.scheduling import Completion
-from pragmatic_ddd.domain.typed_ids import (
-    IdClass,
-    column_id_class,
-    id_class_of,
-    id_text,
-    is_id,
-)
+from pragmatic_ddd.domain.typed_ids import IdClass, column_id_class, id_class_of, id_text, is_id
 from pragmatic_ddd.errors import SagaCorrelationError
 
 MethodT = TypeVar("MethodT", bound=Callable[..., None])
@@ -76,16 +70,7 @@ class Saga(AggregateRoot):
     def for_key(cls, key: object) -> Self:
         """Return a new instance with its columns' defaults, as a starting method receives it."""
         saga = cls(id=typed_saga_id(cls, saga_id(cls, key)))
-        columns = getattr(getattr(cls, "__mapper__", None), "columns", {})
-        for name, column in columns.items():
-            default = getattr(column, "default", None)
-            if default is None or name == "version" or getattr(saga, name) is not None:
-                continue
-            if default.is_scalar:
-                setattr(saga, name, copy.deepcopy(default.arg))
-            elif default.is_callable:
-                with contextlib.suppress(AttributeError):  # it needs the context of the INSERT
-                    setattr(saga, name, default.arg(None))
+        assign_column_defaults(saga)
         return saga
 
     @property
@@ -110,8 +95,7 @@ def steps_of(saga: type[Saga]) -> dict[str, SagaStep]:
 
 def saga_id(saga: type[Saga], key: object) -> object:
     """Convert a correlation key to the type of the id column, or raise ``SagaCorrelationError``."""
-    mapper = getattr(saga, "__mapper__", None)
-    column_type = None if mapper is None else mapper.primary_key[0].type
+    column_type = key_columns(saga)[0].type if is_mapped(saga) else None
     length = min(getattr(column_type, "length", None) or MAX_ID_LENGTH, MAX_ID_LENGTH)
     if "process_bind_param" in vars(type(column_type)):  # its length is that of the converted value
         length = MAX_ID_LENGTH
@@ -157,10 +141,9 @@ def saga_key(saga: Saga) -> str:
 def _own_id_class(saga: type[Saga]) -> IdClass | None:
     """A plain column loads a plain value, even if ``id`` is annotated as a subclass of its type."""
     described = id_class_of(saga)
-    mapper = getattr(saga, "__mapper__", None)
-    if described is None or described.field is not None or mapper is None:
+    if described is None or described.field is not None or not is_mapped(saga):
         return described
-    return column_id_class(mapper.primary_key[0])
+    return column_id_class(key_columns(saga)[0])
 
 
 def _normalized(saga: type[Saga], described: IdClass, text: str) -> str:

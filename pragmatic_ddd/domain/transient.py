@@ -10,11 +10,10 @@ from types import MemberDescriptorType
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from pragmatic_ddd._orm import PROXY_PREFIX, STATE_PREFIX, is_mapped, mapped_columns
 from pragmatic_ddd.domain.model import InstanceDefault
 
 _logger = logging.getLogger(__name__)
-
-_INTERNAL_PREFIXES = ("__", "_sa_", "_AssociationProxy_")
 
 _mapping_fixes: "WeakKeyDictionary[type, dict[str, str]]" = WeakKeyDictionary()
 
@@ -37,7 +36,7 @@ class UnmappedField(NamedTuple):
             return _fixes_of_mapping(self.owner)[self.name]
         public_name = self.name.lstrip("_")
         mapping = "map it to a column, and add that in a migration"
-        if public_name in getattr(getattr(self.owner, "__mapper__", None), "columns", ()):
+        if public_name in mapped_columns(self.owner):
             mapping = f'map it, as in properties={{"{self.name}": table.c.{public_name}}}'
         return f'{mapping}; if it need not be stored, declare __transient__ = ("{self.name}",)'
 
@@ -64,19 +63,19 @@ class UnmappedField(NamedTuple):
 
 def is_unmapped(cls: type, name: str) -> bool:
     """Return whether an attribute of a mapped class is neither mapped nor declared as transient."""
-    if name.startswith(_INTERNAL_PREFIXES):
+    if name.startswith(("__", STATE_PREFIX, PROXY_PREFIX)):
         return False
     # Mapped attributes are descriptors. Asking the mapper could configure it too early.
     declared = next((vars(owner)[name] for owner in cls.__mro__ if name in vars(owner)), None)
     is_default_or_slot = isinstance(declared, InstanceDefault | MemberDescriptorType)
-    is_mapped = hasattr(declared, "__get__") and not is_default_or_slot
-    return not is_mapped and name not in transient_names(cls)
+    is_descriptor = hasattr(declared, "__get__") and not is_default_or_slot
+    return not is_descriptor and name not in transient_names(cls)
 
 
 def warn_if_unmapped(instance: object, **values: object) -> None:
     """Log those of the values, other than ``None``, that a mapped class has no column for."""
     cls = type(instance)
-    if hasattr(cls, "__mapper__"):
+    if is_mapped(cls):
         for name, value in values.items():
             if value is not None and is_unmapped(cls, name):
                 UnmappedField(cls, name).warn_once()

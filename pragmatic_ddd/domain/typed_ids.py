@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Protocol, TypeAlias
 
 import attrs
 
+from pragmatic_ddd._orm import is_mapped, key_columns, mapped_columns, mapper_of
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.model import FrozenModel, MutableModel, is_pydantic_model
 
@@ -103,19 +104,17 @@ def id_class(kind: type) -> IdClass | None:
 
 def id_class_of(entity_class: type) -> IdClass | None:
     """Describe the typed ids that an entity class declares in its mapping or its annotation."""
-    return _id_class_of(entity_class, getattr(entity_class, "__mapper__", None))
+    return _id_class_of(entity_class, mapper_of(entity_class))  # it may be mapped later
 
 
 @functools.lru_cache(maxsize=1000)
-def _id_class_of(entity_class: type, mapper: Any) -> IdClass | None:  # noqa: ANN401
-    if mapper is not None:
-        if len(mapper.primary_key) != 1:
-            return None
-        (column,) = mapper.primary_key
-        if declared := column_id_class(column):
-            return declared
-        if "id" in mapper.columns and not mapper.columns["id"].primary_key:
-            return None  # look-ups use the surrogate key
+def _id_class_of(entity_class: type, _mapper: object) -> IdClass | None:
+    key = key_columns(entity_class)
+    if len(key) == 1 and (declared := column_id_class(key[0])):
+        return declared
+    id_column = mapped_columns(entity_class).get("id")
+    if len(key) > 1 or (id_column is not None and not id_column.primary_key):
+        return None  # look-ups use the composite or surrogate key
     kind = _annotated_class(entity_class, "id")
     return None if kind is None else id_class(kind)
 
@@ -188,7 +187,7 @@ def _used_spellings(_kind: type) -> set[int]:
 
 
 def _is_model(kind: type) -> bool:
-    return issubclass(kind, MutableModel | FrozenModel) or hasattr(kind, "__mapper__")
+    return issubclass(kind, MutableModel | FrozenModel) or is_mapped(kind)
 
 
 def _has_own_text(kind: type) -> bool:

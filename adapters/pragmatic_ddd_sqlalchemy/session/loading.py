@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 import sqlalchemy as sa
 from sqlalchemy.orm import PassiveFlag, Session, attributes, selectinload
 
+from pragmatic_ddd._orm import ORM_STATE
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.model import ORM_STATE
 from pragmatic_ddd_sqlalchemy.session.children import (
     Relationship,
     has_children,

@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 
 from sqlalchemy.orm.attributes import instance_state
 
+from pragmatic_ddd._orm import ORM_STATE
 from pragmatic_ddd.application.unstored_events import (
     UNIT_OF_WORK_ENDED,
     pending_names,
@@ -25,7 +26,6 @@ from pragmatic_ddd.application.unstored_events import (
 )
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import pending_state
-from pragmatic_ddd.domain.model import ORM_STATE
 from pragmatic_ddd.ports import OutboxMessage, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
