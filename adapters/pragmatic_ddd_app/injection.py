@@ -3,7 +3,6 @@
 import enum
 import functools
 import inspect
-import logging
 import types
 import typing
 from collections import ChainMap
@@ -15,6 +14,7 @@ import punq
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.message_context import MessageContext
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.annotations import signature_of
@@ -31,7 +31,7 @@ from pragmatic_ddd_app.service_scope import (
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _SYNC_TYPES = (Session, IUnitOfWork, SqlAlchemyUnitOfWork)
 _ASYNC_TYPES = (AsyncSession, AsyncUnitOfWork)
@@ -289,7 +289,7 @@ class Injector:
         if event is None:  # a command's trial has the real values
             raise error
         # The service may need a real message or its middleware.
-        _logger.warning(
+        _misuse.always("service-not-checked").warn(
             "subscriber %r: %s could not be created, so the next message checks it: %s",
             self.subscriber,
             name,
@@ -417,7 +417,7 @@ def _is_depends(default: object) -> bool:
 
 def _warn_of_depends(subscriber: str, parameter: inspect.Parameter) -> None:
     if _is_depends(parameter.default):
-        _logger.warning(
+        _misuse.always("fastapi-depends").warn(
             "subscriber %r: FastAPI does not resolve parameter %r, which receives the Depends "
             "object itself; remove the default, and register its class in the container",
             subscriber,

@@ -8,7 +8,6 @@ import contextlib
 import functools
 import gc
 import inspect
-import logging
 import operator
 import threading
 import types
@@ -22,12 +21,13 @@ import punq
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 SINGLETON_PROBLEM = Problem(
     "depends on a singleton that takes a handler's session, unit of work or "
@@ -136,7 +136,7 @@ class SingletonCheck:
                 for text in _sharing_problems(first, second, values):
                     problem = warning(text, _SHARED_ADVICE)
                     self.warnings.add(problem)
-                    _logger.warning("%s", problem)
+                    _misuse.always("shared-service").warn("%s", problem)
             return second
 
 

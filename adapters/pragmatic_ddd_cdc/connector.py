@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, problem_of, warning
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
@@ -54,6 +55,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _CHECK_SETTINGS = "check the cdc.* settings, and that Kafka and Kafka Connect are running"
 _MIN_DEBEZIUM = (3, 7, 1)
@@ -155,7 +157,7 @@ class CdcConnector:
         check_extra_properties(self.settings)
         self._api = ConnectApi(self.settings, self.name)
         self._misrouted: list[str] = []
-        self._has_warned = False
+        self._has_checked_risks = False
         self._start_rounds()
         reset_in_child(self._restart_rounds)
 
@@ -202,7 +204,7 @@ class CdcConnector:
             self._check_ownership(reading.drift)
         problems = [*self._log.server_problems(), *self._user_problems()]
         _reject([*problems, *self._missing_topics(), *self._oversized_rows()])
-        self._warn_once(self._properties)
+        self._check_skip_risks(self._properties)
         action = self._action(reading, reset=reset)
         if dry_run or action == "unchanged":
             return action
@@ -266,7 +268,7 @@ class CdcConnector:
                 _reject(list(self._delivery_problems(reading)))
                 self._report_routes(reading.drift)
                 routes = self._compared(reading.drift)
-                self._warn_once(routes.actual)
+                self._check_skip_risks(routes.actual)
                 return self._rounds.run(
                     log=self._log,
                     state=reading.log,
@@ -513,11 +515,11 @@ class CdcConnector:
             )
         self._misrouted = misrouted
 
-    def _warn_once(self, properties: Mapping[str, str]) -> None:
-        if not self._has_warned:
+    def _check_skip_risks(self, properties: Mapping[str, str]) -> None:
+        if not self._has_checked_risks:
             for one in self._skip_risks(properties):
-                _logger.warning("%s: %s", one.problem, one.fix)
-            self._has_warned = True
+                _misuse.always("cdc-may-skip-events").warn("%s: %s", one.problem, one.fix)
+            self._has_checked_risks = True
 
     def _skip_risks(self, properties: Mapping[str, str]) -> Iterator[Problem]:
         version = self._api.plugin_version(self._properties["connector.class"])

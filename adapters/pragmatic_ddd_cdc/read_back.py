@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.metrics import report_skipped
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd_cdc.topic_reader import Offsets, ReadDeniedError, TopicReader, remedy_for
@@ -23,6 +24,7 @@ from pragmatic_ddd_cdc.transforms import routed_topic, routes_of
 from pragmatic_ddd_sqlalchemy.store.cdc import CdcRows, WaitingRow
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 UNVERIFIED = (
     "events are confirmed by the connector's offset alone, so one that it skips would be lost"
@@ -107,7 +109,7 @@ class ReadBack:
         self._readable |= unknown - denied
         self._denied, self._checked_at = (self._denied | denied) - self._readable, time.monotonic()
         if denied - self._reported:
-            _logger.warning("%s: %s", DENIED, remedy_for(denied))
+            _misuse.always("missing-permission").warn("%s: %s", DENIED, remedy_for(denied))
         if granted := self._reported - self._denied:
             _logger.info("events are now read back from %s", listed(sorted(granted)))
         self._reported = self._denied & topics

@@ -1,7 +1,6 @@
 """The ``kafka.*`` settings, and the durability profiles."""
 
 import datetime as dt
-import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Self
@@ -10,6 +9,7 @@ import attrs
 from attrs import validators
 from confluent_kafka import KafkaException, Producer
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import (
     RedactedValueError,
     between,
@@ -28,7 +28,7 @@ from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.events import Durability
 from pragmatic_ddd_kafka.topology import checked_topic, dead_letter_topic, delay_topic
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 PROTOCOLS: Final = ("plaintext", "ssl", "sasl_plaintext", "sasl_ssl")
 
@@ -222,7 +222,9 @@ def extra_settings(lines: Iterable[str]) -> dict[str, str]:
 def warn_of_unused(lines: Iterable[str]) -> None:
     """Log a warning for each property that has no effect with this adapter."""
     for name in sorted(_UNUSED.intersection(extra_settings(lines))):
-        _logger.warning("kafka.client-settings: %s has no effect here; remove it", name)
+        _misuse.always("ignored-setting").warn(
+            "kafka.client-settings: %s has no effect here; remove it", name
+        )
 
 
 @attrs.frozen(eq=False)

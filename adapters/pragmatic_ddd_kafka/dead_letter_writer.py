@@ -4,12 +4,12 @@ A dead letter has the original key, value and headers, plus ``dead_letter_*`` he
 """
 
 import datetime as dt
-import logging
 from contextlib import suppress
 from typing import Final
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd_kafka.errors import RejectedMessageError
@@ -17,7 +17,7 @@ from pragmatic_ddd_kafka.messages import OutgoingRecord, ReceivedRecord, RecordL
 from pragmatic_ddd_kafka.producer import KafkaProducer
 from pragmatic_ddd_kafka.topology import dead_letter_topic
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 ORIGINAL_TOPIC: Final = "dead_letter_topic"
 ORIGINAL_PARTITION: Final = "dead_letter_partition"
@@ -44,7 +44,7 @@ class DeadLetterWriter:
                 send(short)
                 return
         self.producer.send(attrs.evolve(short, headers=record.headers))
-        _logger.warning(
+        _misuse.always("dead-letter-too-large").warn(
             "record %s was dead-lettered without the dead_letter_* headers, which did not fit; "
             "raise max.message.bytes of topic %s",
             record.where,

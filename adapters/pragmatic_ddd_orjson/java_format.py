@@ -1,7 +1,6 @@
 """The formats in which the Java framework sends events and broadcasts."""
 
 import datetime as dt
-import logging
 import zoneinfo
 from collections.abc import Mapping, Sequence
 from typing import ClassVar, Final
@@ -9,6 +8,7 @@ from typing import ClassVar, Final
 import attrs
 import orjson
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import check_non_blank, check_type, safe_repr
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.formats import (
@@ -34,7 +34,7 @@ from pragmatic_ddd_orjson.java_values import JavaValues, Json, parse_fastjson
 from pragmatic_ddd_orjson.members import Member
 from pragmatic_ddd_orjson.serializer import OrjsonEventSerializer
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _EVENT_METADATA: Final = {
     "event_id": "eventId",
@@ -73,7 +73,7 @@ class _JavaEvents(TopicFormat):
                 raise TypeError(f"events[{name!r}] must be an event class, got {safe_repr(cls)}")
         self._events, self._timezone, self._names = dict(events), _zone(timezone), dict(names or {})
         self.java_names = {cls: name for name, cls in reversed(self._events.items())}
-        self._logged_fields: set[str] = set()
+        self._field_misuse = MisuseLog(JavaValues.__module__)
 
     def check(self, serializer: IEventSerializer) -> None:
         problems = [
@@ -112,7 +112,7 @@ class _JavaEvents(TopicFormat):
         codecs = _DEFAULT_CODECS
         if isinstance(serializer, OrjsonEventSerializer):
             codecs = serializer.registry.codecs
-        return JavaValues(codecs, self._timezone, self._names, self._logged_fields)
+        return JavaValues(codecs, self._timezone, self._names, self._field_misuse)
 
     def _check_event_id(self, cls: type[DomainEvent], metadata: Json) -> None:
         name = self._metadata["event_id"]
@@ -272,7 +272,7 @@ class JavaFormat(_JavaEvents):
             count = 1 + (_COPIES_BEFORE_WARNING if name == addressed else self._missed[cls, name])
             self._missed[cls, name] = count
             if count == _COPIES_BEFORE_WARNING:
-                _logger.warning(
+                _misuse.always("java-subscriber-name").warn(
                     "the first %d copies of %s were for other subscribers, such as %.200r: check "
                     "that its publisher sends one for %r, which receive_as names",
                     *(count, self.java_names[cls], addressed, name),

@@ -9,7 +9,6 @@ import datetime as dt
 import difflib
 import enum
 import functools
-import logging
 import re
 import types
 import typing
@@ -21,6 +20,7 @@ from typing import Any
 import attrs
 import orjson
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd.ports.foreign_message import parse_json
 from pragmatic_ddd_orjson.classes import fields_of, has_fields
@@ -28,8 +28,6 @@ from pragmatic_ddd_orjson.containers import CONTAINERS, Key
 from pragmatic_ddd_orjson.converter import ValueCodecs
 from pragmatic_ddd_orjson.hooks import Annotation, ConversionError, origin_of, unexpected, unwrap
 from pragmatic_ddd_orjson.members import Member, is_typed_dict, members_of
-
-_logger = logging.getLogger(__name__)
 
 Json = Any
 _Convert = Callable[[Json, Annotation], Json]
@@ -57,13 +55,13 @@ class JavaValues:
         codecs: The serializer's converter.
         timezone: The zone of Java's times that have no offset.
         names: The Java names of the fields whose name is not simply in camel case.
-        logged_fields: The fields for which a similar member has been logged.
+        misuse: Logs a similar member once for each field.
     """
 
     codecs: ValueCodecs
     timezone: dt.tzinfo | None
     names: Mapping[str, str]
-    logged_fields: set[str]
+    misuse: MisuseLog
 
     def name_of(self, field: str) -> str:
         """Return the Java name of a field."""
@@ -157,17 +155,18 @@ class JavaValues:
         known = set(map(_folded, (*sources.values(), *reserved)))
         ignored = {folded: name for folded, name in by_folded.items() if folded not in known}
         for field in missing:
-            if not (sources[field] in raw or field in self.names or field in self.logged_fields):
+            if not (sources[field] in raw or field in self.names):
                 self._log_similar(field, ignored)
         return sources
 
     def _log_similar(self, field: str, ignored: Mapping[str, str]) -> None:
         """Log an ignored member that may be the field. That is uncertain, so it is not read."""
+        if self.misuse.has_logged("java-member-name", field):
+            return
         expected = _folded(field)
         for folded, name in ignored.items():
             if len(name) <= _MAX_COMPARED_LENGTH and _is_similar(expected, folded):
-                self.logged_fields.add(field)
-                _logger.warning(
+                self.misuse.once("java-member-name", field).warn(
                     "field %s gets no value from a Java message, whose similar member %r is "
                     "ignored: pass names=%r to the format to read it, or names=%r to ignore it",
                     *(field, name, {field: name}, {field: self.name_of(field)}),

@@ -1,17 +1,17 @@
 """The Prometheus collectors, which exist once per registry, and the limit on their labels."""
 
 import functools
-import logging
 import threading
 from weakref import WeakKeyDictionary
 
 import attrs
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd_prometheus.subscriber_gauges import SubscriberGauges
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _MAX_LABEL_VALUES = 500
 _MAX_LABEL_LENGTH = 200
@@ -170,7 +170,7 @@ class BoundedLabel:
         value = text[:_MAX_LABEL_LENGTH].encode(errors="replace").decode()
         if value not in self._values and len(self._values) >= _MAX_LABEL_VALUES:
             if _OVERFLOW not in self._values:
-                _logger.warning(
+                _misuse.always("too-many-label-values").warn(
                     "label %s has reached %d values; further ones are counted as %s",
                     self.name,
                     _MAX_LABEL_VALUES,

@@ -11,7 +11,6 @@ For example::
     relay: OutboxRelay = container.resolve(OutboxRelay)
 """
 
-import logging
 import threading
 from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
@@ -19,6 +18,7 @@ from typing import Generic, TypeVar
 import attrs
 import punq
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.clock import SystemClock
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.metrics import NoMetrics
@@ -41,7 +41,7 @@ from pragmatic_ddd.ports import (
     IOutboxStore,
 )
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 ServiceT = TypeVar("ServiceT")
 
 
@@ -89,7 +89,7 @@ def register_core_services(
     lock = threading.RLock()
     registrations = _Registrations(container)
     if headers is not None and registrations.has(EventEncoding):
-        _logger.warning(
+        _misuse.always("ignored-setting").warn(
             "register_core_services() ignores headers= because an EventEncoding is already "
             "registered; pass them to EventEncoding(headers=...) instead"
         )

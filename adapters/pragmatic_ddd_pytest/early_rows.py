@@ -8,12 +8,14 @@ import logging
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_pytest.rows import RecordedRows
 from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 class EarlyRows:
@@ -50,7 +52,7 @@ class EarlyRows:
         for table, condition in candidates:
             if (event_type := self._event_type(table, condition)) is not None:
                 # A Python warning would fail a passing suite that runs with -W error.
-                _logger.warning(
+                _misuse.always("tester-created-late").warn(
                     "the tester ignores the events, jobs and timers that this test stored before "
                     "it called outbox_tester(app), such as %s: call it first, and make the "
                     "fixtures that store them depend on the tester's fixture",

@@ -607,7 +607,7 @@ class OutboxTester:
         if self._durable is not None:
             self._subscriptions.read_models()  # checks their tables, as a start does
             for problem in broadcast_warnings(self._subscriptions.declared):
-                context.side_effects.warn_once(str(problem), problem)
+                context.side_effects.misuse.once("broadcast-order").warn("%s", problem)
             self._durable.subscribe(context, self._subscriptions.declared)
             return self._durable
         registry = SubscriberRegistry()

@@ -5,7 +5,6 @@ the reason and its owner opens a new link. Deadlines in this package use the mon
 """
 
 import itertools
-import logging
 import os
 import ssl
 import struct
@@ -17,6 +16,7 @@ from typing import Final, Self
 import attrs
 from amqp.exceptions import AMQPError
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
 from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
@@ -29,7 +29,7 @@ from pragmatic_ddd_rabbitmq.errors import (
 )
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel, AmqpConnection, FrameTransport
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _LOGIN_CODES: Final = (ACCESS_REFUSED, NOT_ALLOWED)
 
@@ -235,7 +235,7 @@ class Connector:
         """
         plain = [str(address) for address in config.addresses if not address.is_encrypted]
         if plain and (config.tls_ca_file or config.tls_certificate_file):
-            _logger.warning(
+            _misuse.always("unencrypted-connection").warn(
                 "rabbitmq.tls-* is set, but connections to %s are not encrypted; use amqps://",
                 ", ".join(plain),
             )

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.events import EventConsumption, Redeliveries
@@ -44,6 +45,7 @@ from pragmatic_ddd_rabbitmq.preparation import GroupPreparation
 from pragmatic_ddd_rabbitmq.topology import GroupTopology, TopologyMode, delivery_limit_policy
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _CLOSE_SECONDS: Final = 2.0
 _WAIT_SECONDS: Final = 1.0
@@ -64,7 +66,7 @@ class QueueSource:
     _link: BrokerLink | None = attrs.field(default=None, init=False)
     _session: int = attrs.field(default=0, init=False)  # counts the closed connections
     _delivery_limit: int | None = attrs.field(default=None, init=False)
-    _has_warned: bool = attrs.field(default=False, init=False)  # of the delivery limit
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
     _has_connected: bool = attrs.field(default=False, init=False)
     _markers: CrashMarkers = attrs.field(init=False, repr=False)
     _arrived: list[ReceivedMessage] = attrs.field(factory=list, init=False, repr=False)
@@ -156,7 +158,9 @@ class QueueSource:
             with link.synchronous(deadline) as channel:
                 if not self._has_connected and self.topology.queue_type == QUORUM.name:
                     for finding in missing_permission(channel, self.topology.group):
-                        _logger.warning("%s; %s", finding.problem, finding.fix)
+                        _misuse.always("missing-permission").warn(
+                            "%s; %s", finding.problem, finding.fix
+                        )
                 channel.basic_qos(0, self.config.prefetch, a_global=False)
                 for queue in self.topology.queues:
                     channel.basic_consume(
@@ -211,11 +215,10 @@ class QueueSource:
 
     def _warn_if_near_limit(self, link: BrokerLink, messages: Sequence[ReceivedMessage]) -> None:
         limit = self._delivery_limit
-        if limit is None or self._has_warned or all(one.returns < limit // 2 for one in messages):
+        if limit is None or all(one.returns < limit // 2 for one in messages):
             return
-        self._has_warned = True
         group, queues = self.topology.group, list(self.topology.queue_arguments())
-        _logger.warning(
+        self._misuse.once("broker-delivery-limit", group).warn(
             "%s: messages are being requeued repeatedly; restarts count too. Unless the queues "
             "have a higher delivery limit, RabbitMQ dead-letters them after %s requeues. Run: %s",
             self.name,

@@ -2,12 +2,12 @@
 
 import contextlib
 import datetime as dt
-import logging
 from collections.abc import Collection, Iterable, Sequence
 from typing import ClassVar
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.diagnosis import Finding
@@ -44,7 +44,7 @@ from pragmatic_ddd_rabbitmq.topology import (
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 from pragmatic_ddd_rabbitmq.unroutable import UnroutableEvents
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 @attrs.define(eq=False)
@@ -239,7 +239,7 @@ class RabbitMqEventManager(ConfiguredEventManager):
         if exchange not in self._own_exchanges:
             declare_topic_exchange(channel, exchange)
         elif exchange == self.config.consumer_group:
-            _logger.warning(
+            _misuse.always("topic-named-as-group").warn(
                 "topic %s is the exchange of this consumer group, so no other group can subscribe "
                 "to its events; %s",
                 exchange,

@@ -1,10 +1,10 @@
 """Declares or checks a group's topology before it is consumed, and explains what is wrong."""
 
-import logging
 from typing import Final
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_rabbitmq.client import BrokerLink
 from pragmatic_ddd_rabbitmq.errors import (
     ACCESS_REFUSED,
@@ -23,7 +23,7 @@ from pragmatic_ddd_rabbitmq.topology import (
     is_name_clash,
 )
 
-_logger = logging.getLogger("pragmatic_ddd_rabbitmq.consumer")
+_misuse = MisuseLog("pragmatic_ddd_rabbitmq.consumer")
 
 _FIRST_WITH_SAFE_QUORUM_QUEUES: Final = (3, 10)
 _HINTS: Final = {
@@ -90,7 +90,7 @@ class GroupPreparation:
                 raise LinkLostError(reason)
 
     def _warn_of_delivery_limit(self, queues: list[str], virtual_host: str) -> None:
-        _logger.warning(
+        _misuse.always("broker-delivery-limit").warn(
             "queues %s were declared without x-delivery-limit, so RabbitMQ removes a message, "
             "even a dead letter, that is requeued more than %s times. If they have a policy, "
             "make sure that it sets delivery-limit. Otherwise run: %s",

@@ -1,10 +1,8 @@
 """The setting ``rabbitmq.unroutable``: the result of an event that no queue is bound for."""
 
-import logging
-import threading
-
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.metrics import report_discarded
 from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports.events import Receipt
@@ -13,7 +11,7 @@ from pragmatic_ddd_rabbitmq.config import DISCARD
 from pragmatic_ddd_rabbitmq.errors import UnroutableError
 from pragmatic_ddd_rabbitmq.messages import OutgoingMessage
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -27,8 +25,7 @@ class UnroutableEvents:
 
     policy: str
     metrics: IEventMetrics
-    _logged: set[str] = attrs.field(factory=set, init=False)
-    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
 
     def result(
         self, message: OutgoingMessage, error: UnroutableError
@@ -41,16 +38,12 @@ class UnroutableEvents:
             return failure
         event_type = message.routing_key
         report_discarded(self.metrics, event_type)
-        with self._lock:
-            is_first = event_type not in self._logged
-            self._logged.add(event_type)
-        if is_first:
-            _logger.warning(
-                "discarding %s events, because no queue is bound to exchange %s for them "
-                "(rabbitmq.unroutable = discard); this is logged once per type",
-                event_type,
-                message.exchange,
-            )
+        self._misuse.once("unroutable-discarded", event_type).warn(
+            "discarding %s events, because no queue is bound to exchange %s for them "
+            "(rabbitmq.unroutable = discard); this is logged once per type",
+            event_type,
+            message.exchange,
+        )
         return Receipt(
             f"discarded: no queue is bound to exchange {message.exchange} for routing key "
             f"{event_type}"

@@ -9,7 +9,6 @@ import ctypes.util
 import importlib
 import importlib.metadata
 import importlib.util
-import logging
 import os
 import re
 import threading
@@ -20,9 +19,10 @@ from typing import Any, Self
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_rocketmq.errors import NativeLibraryError
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _Function = Callable[..., Any]
 
@@ -170,7 +170,7 @@ def load_native_library(path: Path | None = None, log_folder: Path | None = None
             _set_log_folder(log_folder)
             _loaded = _load(_configured_path(path))
         elif path is not None and str(path) != _loaded.path:
-            _logger.warning(
+            _misuse.always("ignored-setting").warn(
                 "librocketmq is loaded from %s already; %s is not used", _loaded.path, path
             )
         return _loaded

@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.diagnosis import Finding, Severity
@@ -76,6 +77,7 @@ from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _CHECK_TIMEOUT_SECONDS = 3.0
 
@@ -391,7 +393,7 @@ class RocketMqEventManager(ConfiguredEventManager):
     def _check_log_folder(self) -> None:
         folder = self.config.log_folder_path
         if folder is not None and not any(folder.glob("*")):
-            _logger.warning(
+            _misuse.always("ignored-setting").warn(
                 "rocketmq.log-folder has no effect: librocketmq created no log file in %s. It "
                 "uses the first folder set in a process, and release 2.2.0 always writes to "
                 "~/logs/rocketmq-cpp",
@@ -430,7 +432,9 @@ class RocketMqEventManager(ConfiguredEventManager):
         client = remoting_client(self.config)
         if self._sends_delayed_copies:
             for finding in delay_findings(client):
-                _logger.warning("consumer of %s: %s; %s", group, finding.problem, finding.fix)
+                _misuse.always("unreliable-delay").warn(
+                    "consumer of %s: %s; %s", group, finding.problem, finding.fix
+                )
         consumer = BuiltinConsumer(
             source=PullSource(
                 client=client,
@@ -454,7 +458,9 @@ class RocketMqEventManager(ConfiguredEventManager):
     ) -> NativeConsumer:
         group = writer.group
         defects = consumer_defects(library)
-        _logger.warning("consumer of %s: %s; %s", group, defects.problem, defects.fix)
+        _misuse.always("native-consumer").warn(
+            "consumer of %s: %s; %s", group, defects.problem, defects.fix
+        )
         consumer = NativeConsumer(
             library=library,
             name_servers=self.config.name_servers,

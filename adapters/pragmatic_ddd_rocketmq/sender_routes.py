@@ -13,10 +13,11 @@ from contextlib import suppress
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq.errors import NoRouteError, NotSentError
 from pragmatic_ddd_rocketmq.pool import in_background
-from pragmatic_ddd_rocketmq.topology import REFRESH_SECONDS, warn_of_unpinned
+from pragmatic_ddd_rocketmq.topology import REFRESH_SECONDS, pin_misuse, warn_of_unpinned
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.protocol import NEW_TOPIC_QUEUES, TEMPLATE_TOPIC
 from pragmatic_ddd_rocketmq_remoting.routes import Route
@@ -32,7 +33,6 @@ class _Topic:
     route: Route | None = None
     exists: bool = False  # if not, the route is that of the brokers that would create it
     is_stale: bool = False
-    was_reported: bool = False
     error: RemotingError | None = None
     lookup: Future[None] | None = None
     looked_up_at: float = -math.inf
@@ -50,6 +50,7 @@ class SenderRoutes:
     client: Client
     health: ClusterHealth
     _topics: dict[str, _Topic] = attrs.field(factory=dict, init=False)
+    _misuse: MisuseLog = attrs.field(factory=pin_misuse.scoped, init=False, repr=False)
 
     def of(self, names: Collection[str], deadline: float) -> dict[str, Route | NotSentError]:
         """Return each topic's route, or the reason why there is none.
@@ -91,9 +92,7 @@ class SenderRoutes:
             topic.error = error
         else:
             self.health.add(route.queues)
-            if len(route.queues) > 1 and not route.is_pinned and not topic.was_reported:
-                topic.was_reported = True
-                warn_of_unpinned(name, route, self.client)
+            warn_of_unpinned(name, route, self.client, self._misuse)
             topic.route = route
         topic.is_stale = False
 

@@ -21,6 +21,7 @@ from contextlib import suppress
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq_remoting import routes
@@ -30,6 +31,7 @@ from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 from pragmatic_ddd_rocketmq_remoting.routes import Route
 
 _logger = logging.getLogger(__name__)
+pin_misuse = MisuseLog(__name__)
 
 _MULTIPLIER = 2862933555777941757
 _32_BITS = (1 << 32) - 1
@@ -128,13 +130,15 @@ def _broker_of(route: Route, sharding_key: str) -> str:
     return next(iter(route.queues), "")
 
 
-def warn_of_unpinned(topic: str, route: Route, client: Client) -> None:
-    """Log that a topic on several brokers is not pinned."""
+def warn_of_unpinned(topic: str, route: Route, client: Client, misuse: MisuseLog) -> None:
+    """Log once if a topic on several brokers is not pinned."""
+    if len(route.queues) <= 1 or route.is_pinned or misuse.has_logged("unpinned-topic", topic):
+        return
     if route.may_hide_pin:
         found = hidden_pin(topic, "rocketmq")
-        _logger.warning("%s; %s", found.problem, found.fix)
+        misuse.once("unpinned-topic", topic).warn("%s; %s", found.problem, found.fix)
         return
-    _logger.warning(
+    misuse.once("unpinned-topic", topic).warn(
         "topic %s spans several brokers and is not pinned: if a broker stops, aggregates can "
         "move to other queues and their events can be consumed out of order; %s",
         topic,
@@ -166,7 +170,7 @@ class Routes:
     health: ClusterHealth
     _routes: dict[str, Route] = attrs.field(factory=dict, init=False)
     _refresh_at: dict[str, float] = attrs.field(factory=dict, init=False)
-    _warned: set[str] = attrs.field(factory=set, init=False)
+    _misuse: MisuseLog = attrs.field(factory=pin_misuse.scoped, init=False, repr=False)
     _has_probed: bool = attrs.field(default=False, init=False)
 
     def broker_of(self, topic: str, sharding_key: str) -> str:
@@ -191,9 +195,7 @@ class Routes:
             return
         self.health.add(route.queues)
         self._routes[topic] = route
-        if len(route.queues) > 1 and not route.is_pinned and topic not in self._warned:
-            self._warned.add(topic)
-            warn_of_unpinned(topic, route, client)
+        warn_of_unpinned(topic, route, client, self._misuse)
         if route.masters and not self._has_probed:
             self._has_probed = True
             if client.needs_broker_name(route.masters[0], topic):

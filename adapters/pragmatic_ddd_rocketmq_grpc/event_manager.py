@@ -7,6 +7,7 @@ from typing import ClassVar
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
@@ -69,6 +70,7 @@ from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _LOOKUP_TIMEOUT_SECONDS = 3.0
 _WAIT_FOR_SETTINGS = dt.timedelta(seconds=3)
@@ -242,7 +244,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         """Start producer and consumer, or neither."""
         reject_gevent(type(self).__name__)
         if self.config.delay_topic is not None and not self.config.delay:
-            _logger.warning(
+            _misuse.always("ignored-setting").warn(
                 "rocketmq-grpc.delay-topic has no effect while rocketmq-grpc.delay is 0; set a "
                 "delay or remove the topic"
             )
@@ -374,7 +376,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         deliveries = receiver.max_deliveries
         if deliveries is not None and (risk := retry_limit_problem(group, deliveries - 1)):
             fix = f"mqadmin updateSubGroup ... -g {group} {GROUP_OPTIONS}"
-            _logger.warning("%s; run: %s", risk, fix)
+            _misuse.always("broker-delivery-limit").warn("%s; run: %s", risk, fix)
 
     def _consumption_of(self, group: str, producer: Producer) -> EventConsumption:
         topic = self.config.delay_topic_of(group)

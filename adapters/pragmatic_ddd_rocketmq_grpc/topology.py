@@ -14,6 +14,7 @@ from typing import Any
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq_grpc.client import Connection
 from pragmatic_ddd_rocketmq_grpc.errors import (
@@ -31,6 +32,7 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
 from pragmatic_ddd_rocketmq_grpc.messages import queue_index
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _MISSING_ROUTE_SECONDS = 2.0  # the client logs an error for every failed lookup
 _WHOLE_BROKER = -1  # in place of a queue's number
@@ -46,7 +48,7 @@ class Routes:
     # By topic and proxy address: the broker name of each writable queue, in the proxy's order.
     _brokers: dict[tuple[str, Any], list[str]] = attrs.field(factory=dict, init=False)
     _missing: dict[str, tuple[float, str]] = attrs.field(factory=dict, init=False)
-    _warned: set[str] = attrs.field(factory=set, init=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
     _selectors: dict[str, tuple[object, Any]] = attrs.field(factory=dict, init=False)
     _readable: dict[str, tuple[object, dict[str, Any]]] = attrs.field(factory=dict, init=False)
     _known: set[str] = attrs.field(factory=set, init=False)
@@ -111,9 +113,8 @@ class Routes:
         self.health.add(counts)
         delay_only = {self.connection.library.protocol.MessageType.DELAY}
         needs_order = queues[0].accept_message_types != delay_only
-        if len(counts) > 1 and needs_order and topic not in self._warned:
-            self._warned.add(topic)
-            _logger.warning(
+        if len(counts) > 1 and needs_order:
+            self._misuse.once("unpinned-topic", topic).warn(
                 "topic %s spans several brokers, and the proxy does not report whether it is "
                 "pinned. If it is not and a broker stops, events can be consumed out of order. "
                 "Keep the topic on one broker or, with a cluster-mode proxy and brokers without "

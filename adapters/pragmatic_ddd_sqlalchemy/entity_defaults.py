@@ -4,13 +4,13 @@ The core does this for the constructors that it writes. These listeners cover SQ
 """
 
 import dataclasses
-import logging
 import re
 from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain import Entity
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.constructors import (
@@ -19,7 +19,7 @@ from pragmatic_ddd.domain.constructors import (
     declared_signature,
 )
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _SHARED = re.compile(r"\b(ClassVar|Final)\b")
 
@@ -34,7 +34,7 @@ def _prepare(mapper: Mapper[Any], cls: type) -> None:
             _copy_column_default(column)
     has_hook = dataclasses.is_dataclass(cls) and hasattr(cls, "__post_init__")
     if has_hook and list(declared_signature(cls).parameters) == ["self", "kwargs"]:
-        _logger.warning(
+        _misuse.always("post-init-not-called").warn(
             "%s.__post_init__ is not called by the constructor of a declarative class: replace "
             "@dataclass with SQLAlchemy's MappedAsDataclass",
             cls.__qualname__,

@@ -3,15 +3,14 @@
 A hidden row causes no error: a relay finds nothing to send, and reports an empty backlog.
 """
 
-import logging
-
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import HiddenRows
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.errors import translated
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 def warn_of_hidden_rows(engine: sa.Engine, table: sa.Table) -> None:
@@ -19,7 +18,7 @@ def warn_of_hidden_rows(engine: sa.Engine, table: sa.Table) -> None:
     if backend_of(engine.dialect).catalog.has_row_security:
         with translated(), engine.connect() as connection:
             if (hidden := hidden_rows(table, connection)) is not None:
-                _logger.warning("%s: %s", hidden.problem, hidden.fix)
+                _misuse.always("row-level-security").warn("%s: %s", hidden.problem, hidden.fix)
 
 
 def hidden_rows(table: sa.Table, connection: sa.Connection) -> HiddenRows | None:

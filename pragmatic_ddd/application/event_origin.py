@@ -12,11 +12,11 @@ The message's id always becomes ``event_id``. Its other attributes override the 
 """
 
 import datetime as dt
-import logging
 from typing import TypeVar
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.application.json_members import members_of
 from pragmatic_ddd.application.log_fields import message_fields
@@ -28,7 +28,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 EventT = TypeVar("EventT", bound=DomainEvent)
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _ORIGIN_KEY = "message of origin"  # the spaces prevent a collision with a field name
 
@@ -110,7 +110,7 @@ def _fill_missing_metadata(event: DomainEvent, message: OutboxMessage) -> None:
         try:
             fields["occurred_at"] = occurred_at_of(message)
         except EventDeserializationError as error:
-            _logger.warning(
+            _misuse.always("invalid-event-metadata").warn(
                 "event %s has an invalid time, so occurred_at is the time of reading: %s",
                 message.message_id,
                 error.reason,

@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from types import MappingProxyType
@@ -10,6 +9,7 @@ from typing import NamedTuple, Self, TypeVar
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.log_fields import Fields, log_fields, message_fields
 from pragmatic_ddd.domain.aggregate import AggregateRoot, PendingItem
@@ -21,7 +21,7 @@ __all__ = ["MessageContext", "inherited_headers"]
 
 EventT = TypeVar("EventT", bound=DomainEvent)
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _INHERITED_KEY = "inherited headers"  # the space prevents a collision with a field name
 _GIVEN_KEY = "given headers"
@@ -107,7 +107,7 @@ def inherited_headers() -> dict[str, str]:
     headers = _headers_of(event)
     correlation_id = headers.get(CORRELATION_ID) or event.event_id
     if not is_valid_header(correlation_id):
-        _logger.warning(
+        _misuse.always("invalid-event-metadata").warn(
             "event %s: its correlation id is too long or not printable, so its own id replaces it",
             event.event_id,
             extra=event_fields(event),

@@ -3,7 +3,6 @@
 import atexit
 import contextlib
 import importlib
-import logging
 import os
 import sys
 import threading
@@ -12,9 +11,10 @@ import weakref
 from collections.abc import Callable
 from types import FrameType
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.errors import ConfigurationError
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _POOL_MODULES = ("concurrent.futures.thread", "concurrent.futures.process")
 _LOCK_AT_IMPORT = threading.Lock
@@ -131,7 +131,7 @@ def reject_late_patching(component: str) -> None:
 def warn_of_late_patching(component: str) -> None:
     """Log a warning if gevent patched too late, for a component that may still work."""
     if _is_patched_late():
-        _logger.warning("%s: %s", component, _PATCHED_LATE)
+        _misuse.always("late-gevent-patch").warn("%s: %s", component, _PATCHED_LATE)
 
 
 def _weak_callback(method: Callable[[], None]) -> Callable[[], None]:

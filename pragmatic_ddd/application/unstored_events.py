@@ -1,16 +1,16 @@
 """The warning about events and jobs that were raised but never stored."""
 
-import logging
 from collections import Counter
 from collections.abc import Collection, Iterable
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain.aggregate import AggregateRoot, TriggeredEvents
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.scheduling import ScheduledEvent, TimerRequest
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 UNIT_OF_WORK_ENDED = (
     "the unit of work ended with no later commit: call commit() after the last event or job, or "
@@ -25,7 +25,9 @@ def warn_unstored(names: Iterable[str], reason: str) -> None:
         return
     listed = [name if count == 1 else f"{name} ({count} times)" for name, count in counts.items()]
     verb = "was" if len(listed) == 1 else "were"
-    _logger.warning("%s %s discarded, because %s", ", ".join(listed), verb, reason)
+    _misuse.always("events-discarded").warn(
+        "%s %s discarded, because %s", ", ".join(listed), verb, reason
+    )
 
 
 def unstored_names(

@@ -1,11 +1,11 @@
 """The warning for aggregates that collect events during a unit of work that never sees them."""
 
-import logging
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._orm import session_of
 from pragmatic_ddd.domain.aggregate import AggregateRoot, pending_state, untracked_observer
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _MAX_NAMES = 5
 
@@ -79,7 +79,7 @@ def _warn(aggregates: list[AggregateRoot]) -> None:
     names = ", ".join(map(_describe, aggregates[:_MAX_NAMES]))
     if len(aggregates) > _MAX_NAMES:
         names += f" and {len(aggregates) - _MAX_NAMES} more"
-    _logger.warning(
+    _misuse.always("events-not-stored").warn(
         "the events of %s are not stored, because the aggregate was never added to the unit of "
         "work: call work.add(aggregate), for example in the repository's save(). A handler gets "
         "`work` from an IUnitOfWork parameter. To discard the events, call "

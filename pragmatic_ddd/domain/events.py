@@ -2,12 +2,12 @@
 
 import dataclasses
 import datetime as dt
-import logging
 from collections.abc import Iterable, Iterator
 from typing import ClassVar, Self
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.domain.model import FrozenModel
@@ -18,7 +18,7 @@ from pragmatic_ddd.domain.typed_ids import (
     is_id,
 )
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 MAX_ID_LENGTH = 200
 
@@ -237,7 +237,7 @@ def _warn_of_redeclared_fields(event_class: type[DomainEvent]) -> None:
     bases = [base for base in event_class.__bases__ if issubclass(base, DomainEvent)]
     is_reported = any(map(redeclaration_problem, bases))
     if not is_reported and (problem := redeclaration_problem(event_class)):
-        _logger.warning("%s", problem)
+        _misuse.always("redeclared-field").warn("%s", problem)
 
 
 if MYPY:

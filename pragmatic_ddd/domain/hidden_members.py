@@ -1,11 +1,11 @@
 """Warns about a field that has the name of a method or a property of the library's base class."""
 
 import inspect
-import logging
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain.annotations import annotations_of
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 def warn_of_hidden_members(cls: type, base: type) -> None:
@@ -16,7 +16,7 @@ def warn_of_hidden_members(cls: type, base: type) -> None:
         for name in () if owner in checked else _fields_of(owner):
             member = None if name.startswith("_") else inspect.getattr_static(base, name, None)
             if isinstance(member, property) or inspect.isfunction(member):
-                _logger.warning(
+                _misuse.always("redeclared-field").warn(
                     "the field %s.%s hides %s.%s, which the library uses: rename the field",
                     cls.__qualname__,
                     name,

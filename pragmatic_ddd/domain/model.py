@@ -7,7 +7,6 @@ SQLAlchemy declarative classes, including SQLModel classes, keep their own const
 """
 
 import inspect
-import logging
 import sys
 import warnings
 from collections.abc import Collection
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, cast, dataclass_transform
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._orm import is_declarative, safe_when_unloaded
 from pragmatic_ddd.domain.annotations import annotations_of, signature_of
 from pragmatic_ddd.domain.constructors import (
@@ -23,7 +23,7 @@ from pragmatic_ddd.domain.constructors import (
     has_uncalled_post_init,
 )
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _ATTRS_FIELDS = "__attrs_attrs__"  # the documented marker of an attrs class
 _NOT_A_FIELD: object = ClassVar[Any]
@@ -70,7 +70,7 @@ class FrozenModel:
         attrs.frozen(slots=False, kw_only=True)(cls)
         # Calling it could make the stored events of a released program unreadable.
         if "__post_init__" in vars(cls) and has_uncalled_post_init(cls):
-            _logger.warning(
+            _misuse.always("post-init-not-called").warn(
                 "%s.__post_init__ is never called: rename it to __attrs_post_init__",
                 cls.__qualname__,
             )

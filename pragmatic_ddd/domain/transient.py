@@ -4,16 +4,15 @@ A class lists those that it omits on purpose in ``__transient__``. Unlike a fiel
 name works with attrs, dataclasses, declarative classes and SQLModel, and needs no import.
 """
 
-import functools
-import logging
 from types import MemberDescriptorType
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._orm import PROXY_PREFIX, STATE_PREFIX, is_mapped, mapped_columns
 from pragmatic_ddd.domain.model import InstanceDefault
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _mapping_fixes: "WeakKeyDictionary[type, dict[str, str]]" = WeakKeyDictionary()
 
@@ -52,12 +51,11 @@ class UnmappedField(NamedTuple):
 
     def warn(self) -> None:
         """Log the problem and its fix."""
-        _reported_names(self.owner).add(self.name)
-        _logger.warning("%s: %s", self.problem, self.fix)
+        _misuse.once("unmapped-field", self, every=0).warn("%s: %s", self.problem, self.fix)
 
     def warn_once(self) -> None:
         """Log the problem, unless this process has already done so."""
-        if self.name not in _reported_names(self.owner):
+        if not _misuse.has_logged("unmapped-field", self):
             self.warn()
 
 
@@ -101,8 +99,3 @@ def mangled(owner: type, name: str) -> str:
 
 def _fixes_of_mapping(owner: type) -> dict[str, str]:
     return _mapping_fixes.setdefault(owner, {})
-
-
-@functools.lru_cache(maxsize=1000)
-def _reported_names(_owner: type) -> set[str]:
-    return set()

@@ -7,7 +7,6 @@ import dataclasses
 import enum
 import functools
 import inspect
-import logging
 import sys
 import types
 import typing
@@ -16,11 +15,12 @@ from typing import Any, ClassVar, Protocol, TypeAlias
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._orm import is_mapped, key_columns, mapped_columns, mapper_of
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.model import FrozenModel, MutableModel, is_pydantic_model
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 # For each plain type of id, a value that is easy to find in a longer text.
 _SAMPLES: dict[type, object] = {
@@ -164,7 +164,7 @@ def has_text(identity: object, text: str) -> bool:
     if spellings.index(text) not in used:
         used.add(spellings.index(text))
         if len(used) > 1:
-            _logger.warning(
+            _misuse.always("mixed-id-forms").warn(
                 "events identify their aggregate both by a %s and by its str(), which are "
                 "different keys, so they are not ordered: pass the same form to every event",
                 kind.__qualname__,

@@ -11,6 +11,7 @@ from typing import ClassVar, Literal
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.outbox import EventEncoding
@@ -30,6 +31,7 @@ from pragmatic_ddd_sqlalchemy.statements.batch_sql import time_text
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 EventSource = type[DomainEvent] | DomainEvent | Callable[[dt.datetime], DomainEvent]
 Missed = Literal["latest", "all"]
@@ -120,7 +122,7 @@ class RecurringEvent:
     def register(self, timers: TimerRows, connection: sa.Connection) -> None:
         """Create its timer, or move it to the next tick of a changed schedule."""
         for problem in self.warnings():
-            _logger.warning("%s", problem)
+            _misuse.always("recurring-schedule").warn("%s", problem)
         key, now = (
             {"owner_key": self.key_in(timers), "name": self.name},
             timers.database_time(connection),

@@ -4,6 +4,7 @@ import datetime as dt
 import logging
 from collections.abc import Collection
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.periodic import Job
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app.administration import Administration
@@ -12,6 +13,7 @@ from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.outbox import Wiring
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _INTERVAL = dt.timedelta(seconds=30)
 
@@ -56,7 +58,7 @@ class MismatchLog:
     def _report(self, mismatch: Mismatch) -> None:
         if mismatch.problem not in self._reported:
             self._reported.add(mismatch.problem)
-            _logger.warning("%s", mismatch)
+            _misuse.always("stored-work-mismatch").warn("%s", mismatch)
 
     def _report_error(self, error: BaseException) -> dt.timedelta:
         # The other parts of the process report an outage.

@@ -24,9 +24,9 @@ from pragmatic_ddd_app.session_scope import ScopedSession, current_session, is_m
 from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import WRITES
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
 _logger = logging.getLogger(__name__)
 
@@ -97,10 +97,9 @@ class Leftovers:
 
     def _report(self, problem: str) -> None:
         if self.kind == "command" and problem == _IN_SCOPED_SESSION:
-            warn_once(
+            misuse.once("uncommitted-scoped-session").warn(
                 f"command {self.subscriber!r} left uncommitted writes in the scoped session, which "
-                "app.execute does not commit",
-                _FIX_FOR_COMMAND,
+                f"app.execute does not commit: {_FIX_FOR_COMMAND}"
             )
         else:
             _logger.error(problem, self.kind, self.subscriber)

@@ -3,7 +3,6 @@
 Released programs rely on both, so neither can be rejected.
 """
 
-import logging
 from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import cast
@@ -13,6 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import ORMExecuteState, Session
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.broadcast import BroadcastSubscriber
 from pragmatic_ddd.application.inbox.by_state import StateSubscriber
 from pragmatic_ddd_app.declarations.broadcast_order import order_problem
@@ -20,7 +20,7 @@ from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.running_call import RunningCall
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _WRITING_SQL = ("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE")
 
@@ -31,16 +31,11 @@ class SideEffects:
 
     Attributes:
         senders: The subscribers that have broadcast, by topic and aggregate type.
+        misuse: Logs each problem once.
     """
 
     senders: dict[tuple[str, str], set[str]] = attrs.field(factory=dict)
-    _reported: dict[object, object] = attrs.field(factory=dict)
-
-    def warn_once(self, subject: object, problem: object) -> None:
-        """Log the first problem with this subject."""
-        mark = object()
-        if self._reported.setdefault(subject, mark) is mark:
-            _logger.warning("%s", problem)
+    misuse: MisuseLog = attrs.field(factory=_misuse.scoped)
 
 
 running_handler: ContextVar[tuple[Subscription, SideEffects] | None] = ContextVar(
@@ -108,7 +103,7 @@ def _warn_on_commit(session: Session, effects: SideEffects, problem: str) -> Non
 
     def report(*_: object) -> None:
         if is_committed and (has_written or cast("OutboxSession", session).outbox_work.committed):
-            effects.warn_once(problem, problem)
+            effects.misuse.once("separate-transaction").warn("%s", problem)
 
     sa.event.listen(session, "after_flush", note_write)
     sa.event.listen(session, "do_orm_execute", note_statement)
@@ -129,4 +124,4 @@ def note_broadcast(topic: str, aggregate_type: str, durable: Sequence[Subscripti
     senders = [sender for sender in durable if sender.name in names]
     is_checked = all(isinstance(sender.handler, BroadcastSubscriber) for sender in senders)
     if not is_checked and (problem := order_problem(topic, aggregate_type, senders)):
-        effects.warn_once((topic, aggregate_type), problem)
+        effects.misuse.once("broadcast-order", topic, aggregate_type).warn("%s", problem)

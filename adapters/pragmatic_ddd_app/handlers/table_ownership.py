@@ -1,6 +1,5 @@
 """Warns of rows that a rebuild would delete without recreating them, or would fail to delete."""
 
-import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
@@ -8,13 +7,14 @@ from contextvars import ContextVar
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, Events
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 SHARED_TABLE_FIX = (
     "give the read model a table of its own; list the other classes too only if it has written all "
@@ -64,7 +64,7 @@ class TableOwnership:
             TableName.of(table, options): model.name for model in models for table in model.tables
         }
         self._checked: set[tuple[str, TableName]] = set()
-        self._reported: dict[tuple[str, str], object] = {}
+        self._misuse = _misuse.scoped()
 
     def watch(
         self,
@@ -97,15 +97,14 @@ class TableOwnership:
             self._report_other_schema(subscriber, f"writes to {changed}")
             return
         for owner in owners:
-            if self._is_first_report(subscriber, f"table of {owner}"):
-                _logger.warning(
-                    "subscriber %r writes to table %s of read model %r, so a rebuild would lose "
-                    "those changes permanently: give the subscriber a table of its own, or handle "
-                    "its events in the read model",
-                    subscriber,
-                    changed,
-                    owner,
-                )
+            self._misuse.once("read-model-table-written", subscriber, owner).warn(
+                "subscriber %r writes to table %s of read model %r, so a rebuild would lose "
+                "those changes permanently: give the subscriber a table of its own, or handle "
+                "its events in the read model",
+                subscriber,
+                changed,
+                owner,
+            )
 
     def check_sql(self, subscriber: str, sql: str) -> None:
         """Warn if a read model selects the schema of its tables itself."""
@@ -117,8 +116,8 @@ class TableOwnership:
         for delivery in deliveries:
             message = delivery.message
             # Only the outbox gives a message an aggregate type.
-            if not message.aggregate_type and self._is_first_report(read_model, "origin"):
-                _logger.warning(
+            if not message.aggregate_type:
+                self._misuse.once("read-model-without-history", read_model).warn(
                     "read model %r handles %s, which was published without the outbox. It is not "
                     "in the history, so a rebuild would lose its effect permanently: raise such "
                     "events in a transaction",
@@ -127,18 +126,13 @@ class TableOwnership:
                 )
 
     def _report_other_schema(self, subscriber: str, action: str) -> None:
-        if self._is_first_report(subscriber, "schema"):
-            _logger.warning(
-                "read model %r %s, but a rebuild empties its tables only in their declared schema, "
-                "and would apply events twice in any other: do not rebuild it. Use one table with "
-                "a column for the tenant, or declare it with @app.subscriber under the same name",
-                subscriber,
-                action,
-            )
-
-    def _is_first_report(self, subscriber: str, subject: str) -> bool:
-        mark = object()
-        return self._reported.setdefault((subscriber, subject), mark) is mark
+        self._misuse.once("read-model-other-schema", subscriber).warn(
+            "read model %r %s, but a rebuild empties its tables only in their declared schema, "
+            "and would apply events twice in any other: do not rebuild it. Use one table with "
+            "a column for the tenant, or declare it with @app.subscriber under the same name",
+            subscriber,
+            action,
+        )
 
 
 _running: ContextVar[tuple[TableOwnership, str] | None] = ContextVar("table_writer", default=None)

@@ -6,13 +6,13 @@ receives its own copy of the events, including those that a former group has alr
 """
 
 import itertools
-import logging
 import shlex
 from collections.abc import Collection, Iterator
 
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.diagnosis import Problem, Severity, warning
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -21,7 +21,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables, if_readable
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 # A subscriber's name and an event name.
 Pair = tuple[str, str]
@@ -127,7 +127,7 @@ def enforce(problems: Collection[Problem]) -> None:
     if errors := [str(problem) for problem in problems if problem.severity is Severity.ERROR]:
         raise ConfigurationError(errors)
     for problem in problems:
-        _logger.warning("%s", problem)
+        _misuse.always("group-conflict").warn("%s", problem)
 
 
 def _has_other_outbox(outbox: sa.Table, connection: sa.Connection) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, Self
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.inbox import CachedInbox, OnceSubscriber
@@ -32,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.inbox.group_records import (
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _SHUTDOWN_TIMEOUT = dt.timedelta(seconds=5)
 # A stored format: see ADR 0040.
@@ -186,7 +188,7 @@ class InboxGroupMonitor:
     uses: Sequence[InboxUse]
     store: SqlAlchemyOutboxStore
     limited_store: SqlAlchemyOutboxStore
-    _logged: set[Problem] = attrs.field(factory=set, init=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
     _jobs: dict[InboxUse, Job] = attrs.field(init=False)
     _runner: PeriodicRunner = attrs.field(init=False)
 
@@ -237,7 +239,5 @@ class InboxGroupMonitor:
 
     def _check(self, use: InboxUse, connection: sa.Connection) -> None:
         for problem in use.problems(connection):
-            if problem not in self._logged:
-                self._logged.add(problem)
-                _logger.warning("%s", problem)
+            self._misuse.once("shared-inbox-name").warn("%s", problem)
         use.refresh(connection)

@@ -11,6 +11,7 @@ from typing import Protocol
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsStartPositions
 from pragmatic_ddd.application.diagnosis import Problem, warning
@@ -27,6 +28,7 @@ from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _DECLARE = (
     "annotate the first parameter of a subscriber with {name}, and pass its router to "
@@ -137,7 +139,7 @@ class JobSubscribers:
     def log_warnings(self, *, asks_broker: bool, starting: Sequence[Subscription]) -> None:
         """Log the ``warnings``. Call it before the consumer starts and gets a position."""
         for problem in self.warnings(asks_broker=asks_broker, starting=starting):
-            _logger.warning("%s", problem)
+            _misuse.always("job-may-be-dropped").warn("%s", problem)
 
     def _check_group(self, connection: sa.Connection) -> None:
         """Repeat the start's check of the group, because a process can enqueue without starting."""

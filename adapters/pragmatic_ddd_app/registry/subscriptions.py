@@ -10,6 +10,7 @@ import attrs
 import punq
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
 from pragmatic_ddd.application.diagnosis import Problem, warning
@@ -57,6 +58,7 @@ from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.sagas.fields import rounded_fields, unmapped_fields
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 class Subscriptions:
@@ -233,7 +235,7 @@ class Subscriptions:
         if "consume" not in roles or messaging.has_broker or not messaging.events:
             return
         if not (self.declared or messaging.inspected.subscribers()):
-            _logger.warning(
+            _misuse.always("no-subscribers").warn(
                 "the application has no subscriber and no broker, so it handles no event: pass its "
                 "routers as Application(routers=[...]), and import the modules that declare their "
                 "subscribers. To keep the events in the outbox instead, pass roles=[]"
@@ -259,16 +261,18 @@ class Subscriptions:
 
     def log_warnings(self, roles: Collection[str], excluded: Collection[str]) -> None:
         """Log the problems of what a process with these roles consumes."""
-        for problem in (
-            *java_warnings(self._messaging.formats, self.run_by(roles)),
-            *self.saga_warnings(roles),
-            *self.read_model_warnings(roles),
-            *dependency_warnings(self.run_by(roles, excluded), self.declared),
-            *broadcast_warnings(self.run_by(roles) if self.durable else ()),
-        ):
-            _logger.warning("%s", problem)
+        for problem in java_warnings(self._messaging.formats, self.run_by(roles)):
+            _misuse.always("java-copies").warn("%s", problem)
+        for problem in self.saga_warnings(roles):
+            _misuse.always("saga-mapping").warn("%s", problem)
+        for problem in self.read_model_warnings(roles):
+            _misuse.always("read-model-shared-table").warn("%s", problem)
+        for problem in dependency_warnings(self.run_by(roles, excluded), self.declared):
+            _misuse.always("dependency-skips-events").warn("%s", problem)
+        for problem in broadcast_warnings(self.run_by(roles) if self.durable else ()):
+            _misuse.always("broadcast-order").warn("%s", problem)
         if "consume" in roles and self._messaging.has_chosen_group and not self.declared:
-            _logger.warning(
+            _misuse.always("no-subscribers").warn(
                 "group %s has no subscriber, so this process consumes nothing: pass its routers "
                 "as Application(routers=[...]), import the modules that use @app.subscriber, or "
                 'remove "consume" from the roles',
@@ -355,7 +359,7 @@ class Subscriptions:
             if one.topics or one.is_local or event in self._messaging.routed:
                 self.add(one)
                 continue
-            _logger.warning(
+            _misuse.always("saga-event-without-topic").warn(
                 "%s has no topic, so saga %s receives it only as its own timeout. Give it a topic, "
                 "or confirm that with router.saga(..., topic={%s: None})",
                 *(event.event_type, one.name, event.__name__),

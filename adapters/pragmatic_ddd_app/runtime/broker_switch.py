@@ -11,6 +11,7 @@ import time
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.periodic import Job
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
@@ -20,6 +21,7 @@ from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _SAMPLED_ROWS = 100
 # An earlier use of the broker belongs to a deploy that was rolled back.
@@ -90,7 +92,7 @@ class BrokerSwitchWatch:
         if self._switched_at is None or not direct or max(direct) <= self._switched_at:
             return
         self._switched_at = None
-        _logger.warning(
+        _misuse.always("mixed-releases").warn(
             "a process without a broker is still sending events from %s. It passes them directly "
             "to the subscribers, so they can overtake events on the broker and run out of order: "
             "stop the processes of the release without a broker that run subscribers",

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IStoresMessages
 from pragmatic_ddd.application.durable.intake import Intake
@@ -34,7 +35,7 @@ from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelState, read_statuses
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 class DurableRuntime:
@@ -145,7 +146,7 @@ class DurableRuntime:
         if not self.consumes:
             return
         if problem := self._handlers.slots.problem():
-            _logger.warning("%s", problem)
+            _misuse.always("concurrency-limited").warn("%s", problem)
         self.monitor.start()
         self.scheduler.start(self._handlers.context.loop)
         if self.loading is not None:

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.wire_format import occurred_at_in
 from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.domain import Job
@@ -21,6 +22,7 @@ from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd_app.wiring.outbox import Wiring
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _LOOKUP_INTERVAL_SECONDS = 60.0
 
@@ -68,7 +70,7 @@ class JobOrigins:
         if self._is_in_outbox(event.message):
             return
         self._next_lookups[name] = math.inf
-        _logger.warning(
+        _misuse.always("job-from-other-database").warn(
             "job %s, which group %s has received from topic %s, is not in this database's outbox, "
             "so it was enqueued in another database. It still runs here. Give each database that "
             "runs jobs, such as staging or a shard, its own topic. If this is intended, add %s to "

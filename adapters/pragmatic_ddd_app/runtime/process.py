@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import punq
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsHealth, IWaitsUntilIdle
 from pragmatic_ddd.application.health import ComponentHealth
@@ -36,6 +37,7 @@ from pragmatic_ddd_sqlalchemy.session.shared_engines import running_on
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import warn_of_unmapped_fields
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _POLL_SECONDS = 0.01
 
@@ -317,9 +319,11 @@ class Runtime:
             if not self._subscriptions.declared:
                 advice = "pass the broker's URL, or roles=[] to keep the events in the outbox"
                 raise ConfigurationError([f"{problem}, so no one would receive events: {advice}"])
-            _logger.warning("%s: events reach only the subscribers in this process", problem)
+            _misuse.always("topic-without-broker").warn(
+                "%s: events reach only the subscribers in this process", problem
+            )
         if roles and wiring.messaging.ignores_routing:
-            _logger.warning(
+            _misuse.always("ignored-setting").warn(
                 "topic and group have no effect with event_manager: configure it instead"
             )
         store = wiring.limited_store()

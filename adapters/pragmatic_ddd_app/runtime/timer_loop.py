@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.retries import error_line
@@ -32,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.timers.firing import TimerFiring
 from pragmatic_ddd_sqlalchemy.timers.timeout_holds import TimeoutHolds, UnfinishedEvents
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _LOCKED_DELAY = dt.timedelta(milliseconds=100)
 _FIRING_RETRY_DELAY = dt.timedelta(seconds=1)
@@ -81,7 +83,7 @@ class TimerLoop:
         )
         self._has_failed_to_poll = False
         self._failure_reminder = Reminder()
-        self._overdue_reminder = Reminder()
+        self._misuse = _misuse.scoped()
         self.purge = Purge(self._delete_old_sagas)
         self._firing_job = Job(self._fire, self._report_firing_error)
         jobs = [
@@ -201,8 +203,8 @@ class TimerLoop:
         started = time.monotonic()
         self._backlog, sagas = self._transactions.read(self._read_backlogs)
         report_timer_backlogs(self._metrics, self._timers.outbox, self._backlog, sagas)
-        if self._backlog.oldest_overdue_age >= OVERDUE_AFTER and self._overdue_reminder.take():
-            _logger.warning(
+        if self._backlog.oldest_overdue_age >= OVERDUE_AFTER:
+            self._misuse.once("overdue-timers", "any", every=60).warn(
                 "%d timer(s) are overdue by up to %.0f s. A timer waits for a process that knows "
                 "its event, saga or recurring event, and a timeout also for its saga's earlier "
                 "events: run pragmatic-ddd doctor",

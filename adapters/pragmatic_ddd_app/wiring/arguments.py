@@ -13,7 +13,7 @@ from pragmatic_ddd.application.configuration import (
     LayeredConfigurationSource,
     MappingConfigurationSource,
 )
-from pragmatic_ddd.application.configuration._warnings import LoggedWarnings
+from pragmatic_ddd.application.configuration._warnings import MisuseLayer
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd.ports import IConfigurationSource, IEventSerializer, message_headers
@@ -163,10 +163,10 @@ def settings_source(
     if given is None or isinstance(given, Mapping):
         overrides = MappingConfigurationSource(given or {}, name=SETTINGS_ARGUMENT)
         return LayeredConfigurationSource(
-            [overrides, EnvironmentConfigurationSource(), _DEFAULTS, LoggedWarnings()]
+            [overrides, EnvironmentConfigurationSource(), _DEFAULTS, MisuseLayer()]
         )
     check_port("settings", given, IConfigurationSource)
-    return LayeredConfigurationSource([given, _DEFAULTS, LoggedWarnings()])
+    return LayeredConfigurationSource([given, _DEFAULTS, MisuseLayer()])
 
 
 def tracing_for(*, is_enabled: bool) -> "Tracing | None":

@@ -1,17 +1,17 @@
 """Passes committed events to this process's eager publisher, or else wakes its relay."""
 
-import logging
 import os
 from collections.abc import Sequence
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay
 from pragmatic_ddd.ports import Reservation, StoredMessage
 from pragmatic_ddd_app.flask_host import is_flask_test_or_command
 from pragmatic_ddd_app.wiring.request_blocks import RequestBlockCheck
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 @attrs.define(eq=False)
@@ -34,7 +34,7 @@ class CommitNotifier:
     expects_start: bool
     senders: Senders = attrs.Factory(lambda: Senders(process_id=0))
     request_blocks: RequestBlockCheck = attrs.field(factory=RequestBlockCheck, init=False)
-    _warned_in: int = attrs.field(default=0, init=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
 
     def reserve(self, count: int) -> Reservation | None:
         eager = self._eager()
@@ -48,7 +48,7 @@ class CommitNotifier:
         self.request_blocks.note_commit()
         senders = self.senders
         if senders.process_id != os.getpid():
-            self._warn_once()
+            self._warn_of_missing_start()
         elif senders.eager is not None:
             senders.eager.announce(stored, reservation)
         elif senders.relay is not None:
@@ -58,11 +58,10 @@ class CommitNotifier:
         senders = self.senders
         return senders.eager if senders.process_id == os.getpid() else None
 
-    def _warn_once(self) -> None:
+    def _warn_of_missing_start(self) -> None:
         # Flask's tests and commands must not start it.
-        if self.expects_start and self._warned_in != os.getpid() and not is_flask_test_or_command():
-            self._warned_in = os.getpid()
-            _logger.warning(
+        if self.expects_start and not is_flask_test_or_command():
+            self._misuse.once("application-not-started", os.getpid()).warn(
                 "events were stored, but the application is not running in this process, so they "
                 "wait for a relay: start it with `with app`, `async with app` or app.lifespan (in "
                 "a forking server, after the fork), or pass roles=[] if another process publishes "

@@ -10,9 +10,11 @@ from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.errors import OutboxStoreError
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 # Never reset, because a block may end in another context. A stale value matches no later start.
 _entered_start: contextvars.ContextVar[object] = contextvars.ContextVar("start", default=None)
@@ -25,7 +27,7 @@ class RequestBlockCheck:
     _start: object = attrs.field(factory=object, init=False)
     _has_committed: bool = attrs.field(default=False, init=False)
     _committing_starts: int = attrs.field(default=0, init=False)
-    _has_warned: bool = attrs.field(default=False, init=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
 
     def note_block(self) -> None:
         """Record that the calling thread or task is inside a block that starts the application."""
@@ -39,7 +41,7 @@ class RequestBlockCheck:
     def note_shutdown(self, has_work: Callable[[], bool]) -> None:
         """Check for remaining work if the signs call for it. The subscribers must have stopped."""
         self._start = object()
-        if not self._has_committed or self._has_warned:
+        if not self._has_committed or self._misuse.has_logged("repeated-start", "app"):
             return
         self._has_committed = False
         self._committing_starts += 1
@@ -49,8 +51,7 @@ class RequestBlockCheck:
         except OutboxStoreError as error:  # advice must not fail a shutdown
             _logger.debug("cannot check for remaining work: %s", error)
             return
-        self._has_warned = True
-        _logger.warning(
+        self._misuse.once("repeated-start", "app").warn(
             "`with app` has started and stopped the application repeatedly, and jobs or events now "
             "wait for its next start: start it once for the process, as in "
             "FastAPI(lifespan=app.lifespan), and remove `with app` from request handlers. In a "

@@ -9,7 +9,6 @@ it would wait for connections that it does not have, and write without a lock.
 """
 
 import functools
-import logging
 import threading
 import time
 from collections.abc import Callable
@@ -21,9 +20,10 @@ from sqlalchemy import PoolProxiedConnection
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.process import around_fork, reset_in_child
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _MAX_WAIT_SECONDS = 10.0
 _POLL_SECONDS = 0.001
@@ -81,7 +81,7 @@ class ForkGate:
         self._forking.append(me)
         while not self._may_fork(me):
             if time.monotonic() > end:
-                _logger.warning(
+                _misuse.always("unsafe-fork").warn(
                     "the process forks while a database connection is being opened or a SQLite "
                     "connection is in use; this is unsafe for the child"
                 )

@@ -7,7 +7,6 @@ and aggregate, so that its duplicates are dropped too.
 
 import enum
 import functools
-import logging
 import uuid
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -16,15 +15,15 @@ from typing import NamedTuple, TypedDict
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog, Report
 from pragmatic_ddd.application.log_fields import message_fields
-from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 # A stored format: see ADR 0040.
 ORIGINAL_ID_HEADER = "original-event-id"
@@ -68,7 +67,7 @@ class Deduplicator:
     Attributes:
         event_names: For each name and alias that this process knows, all names of that event.
         stored: Selects deliveries by message id.
-        reminder: Limits the warnings about events that were stored under a derived id.
+        misuse: Limits the warnings about events that were stored under a derived id.
     """
 
     def __init__(
@@ -77,7 +76,7 @@ class Deduplicator:
         event_names: Mapping[str, Collection[str]],
     ) -> None:
         self.event_names = event_names
-        self.reminder = Reminder()
+        self.misuse = _misuse.scoped()
         self.stored = BatchSql(deliveries).select(
             _StoredEvent, by="message_id", index=MESSAGE_INDEX
         )
@@ -134,12 +133,14 @@ class KnownEvents:
         for registration in registrations:
             subscriber = registration.subscriber
             if matches.get(subscriber) is _Match.UNCERTAIN:
-                _report(message, stored[subscriber], "is dropped as a duplicate under another name")
+                outcome = "is dropped as a duplicate under another name"
+                _warn(_misuse.always("reused-event-id"), message, stored[subscriber], outcome)
             if subscriber in served:
                 continue
             copy = _under_derived_id(message) if subscriber in colliding else message
-            if subscriber in matches and self._deduplicator.reminder.take():
-                _report(message, stored[subscriber], f"is handled as event {copy.message_id}")
+            if subscriber in matches:
+                report = self._deduplicator.misuse.once("reused-event-id", "any", every=60)
+                _warn(report, message, stored[subscriber], f"is handled as event {copy.message_id}")
             self._add(copy, subscriber)
             yield Recipient(registration, copy, is_repeated)
 
@@ -199,8 +200,8 @@ def _under_derived_id(message: OutboxMessage) -> OutboxMessage:
     )
 
 
-def _report(message: OutboxMessage, stored: _StoredEvent, outcome: str) -> None:
-    _logger.warning(
+def _warn(report: Report, message: OutboxMessage, stored: _StoredEvent, outcome: str) -> None:
+    report.warn(
         "subscriber %r: %s of aggregate %r has the same id, %r, as the earlier %s of aggregate %r, "
         "and %s. Senders should give each event its own id",
         stored["subscriber"],

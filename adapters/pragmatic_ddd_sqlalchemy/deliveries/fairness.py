@@ -21,20 +21,20 @@ import collections
 import datetime as dt
 import difflib
 import json
-import logging
 import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.ports.deliveries import ClaimRequest
 from pragmatic_ddd_sqlalchemy.durable.rows import QueueKey, QueuePosition, QueueRow, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 # A stored format: see ADR 0040.
 LINE_START = dt.datetime(1990, 1, 1, tzinfo=dt.UTC)
@@ -165,7 +165,7 @@ class FairLines:
             if count < _EVENTS_BEFORE_WARNING:
                 return
             self._checked_subscribers.add(subscriber)
-        _logger.warning(
+        _misuse.always("missing-fairness-header").warn(
             "subscriber %r: none of the first %d events has the header %r that fair_by names, so "
             "they all count as one tenant. Unless that is intended, %s",
             subscriber,

@@ -1,16 +1,16 @@
 """Warns when a handler with ``allow_commit=True`` seems to rely on real commits."""
 
 import contextlib
-import logging
 from collections.abc import Iterator
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.durable.calls import UNDONE_COMMIT, current_call
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 OWN_SESSION_ADVICE = (
     "A task that commits should keep its own session: remove the handler's session parameter, and "
@@ -24,7 +24,7 @@ class CommitWarnings:
     """The warnings about one subscriber. Thread-safe."""
 
     subscriber: str
-    _reported: dict[str, object] = attrs.field(factory=dict, init=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
 
     @contextlib.contextmanager
     def after_first_commit(self) -> Iterator[None]:
@@ -38,9 +38,11 @@ class CommitWarnings:
                 yield
         except Exception as error:
             if call is None:  # a durable subscriber reports this with the failure
-                _logger.warning("subscriber %r has failed; %s", self.subscriber, UNDONE_COMMIT)
+                _misuse.always("commit-in-handler").warn(
+                    "subscriber %r has failed; %s", self.subscriber, UNDONE_COMMIT
+                )
             elif isinstance(error, RetryLater):
-                self._warn_once(
+                self._warn(
                     "raised RetryLater after commit(). With allow_commit=True, that rolls back the "
                     "committed writes too"
                 )
@@ -48,20 +50,19 @@ class CommitWarnings:
 
     def warn_of_old_snapshot(self) -> None:
         """Report that the isolation level could not be set."""
-        self._warn_once(
+        self._warn(
             "may read stale data after commit(): allow_commit=True cannot set the isolation level, "
             "because a listener of the engine begins the transaction. Use "
             'create_engine(url, isolation_level="READ COMMITTED")'
         )
 
     def _warn_of_slow_handler(self) -> None:
-        self._warn_once(
+        self._warn(
             f"is still running {_SLOW_SECONDS:g} s after commit(). With allow_commit=True, its "
             "transaction stays open until it returns, so other sessions do not see its writes, and "
             "wait for its locks"
         )
 
-    def _warn_once(self, problem: str) -> None:
-        token = object()
-        if self._reported.setdefault(problem, token) is token:
-            _logger.warning("subscriber %r %s. %s", self.subscriber, problem, OWN_SESSION_ADVICE)
+    def _warn(self, problem: str) -> None:
+        report = self._misuse.once("commit-in-handler")
+        report.warn("subscriber %r %s. %s", self.subscriber, problem, OWN_SESSION_ADVICE)

@@ -30,9 +30,9 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import is_callable, safe_repr
 from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
-from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports.inbox import Handling
@@ -72,6 +72,7 @@ from pragmatic_ddd_sqlalchemy.transactions import back_off
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 WorkT = TypeVar("WorkT", bound=Session | SqlAlchemyUnitOfWork)
 ReasonT = TypeVar("ReasonT")
@@ -121,8 +122,7 @@ class HandlerTransactions(Generic[WorkT]):
     is_lazy: bool = False
     _write: sa.Update = attrs.field(init=False, repr=False)
     _outages: OutageClassifier = attrs.field(factory=OutageClassifier, init=False, repr=False)
-    _lock_reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
-    _refusal_reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
     _connections: dict[sa.Dialect, InterruptibleConnections] = attrs.field(
         factory=dict, init=False, repr=False
     )
@@ -208,7 +208,7 @@ class HandlerTransactions(Generic[WorkT]):
                         slots.enter_context(slot)
                     skip_reason = self._mark_on_live_connection(bind, mark, guard)
                 rules = transactions_of(bind.dialect)
-                if report := rules.reporting_long_lock(bind.dialect, key, self._lock_reminder):
+                if report := rules.reporting_long_lock(bind.dialect, key, self._misuse):
                     slots.enter_context(report)
                 return skip_reason
 
@@ -279,12 +279,11 @@ class HandlerTransactions(Generic[WorkT]):
     def _wait_for_connection(self, engine: sa.Engine, refusal: OutboxStoreError) -> None:
         """Another handler may return one to the pool, or another process may close one."""
         shortage_of(engine).note_refusal()  # an engine with a ``creator`` has not done so
-        if self._refusal_reminder.take():
-            _logger.warning(
-                "a handler is waiting, because the database has no free connection: raise its "
-                "limit, or lower the engine's pool_size and max_overflow (%s)",
-                refusal,
-            )
+        self._misuse.once("connection-limit", "any", every=60).warn(
+            "a handler is waiting, because the database has no free connection: raise its "
+            "limit, or lower the engine's pool_size and max_overflow (%s)",
+            refusal,
+        )
         sleep(_CONNECTION_RETRY_SECONDS)
 
     def _mark(

@@ -26,11 +26,11 @@ from pragmatic_ddd_sqlalchemy.mapping.defaults import Defaults
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type, is_annotated
 from pragmatic_ddd_sqlalchemy.mapping.loaded_types import watch_rounding, watch_time_zones
 from pragmatic_ddd_sqlalchemy.mapping.value_objects import alias_attribute, value_attribute
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import (
     installed_attributes,
     unmapped_attributes,
 )
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
 
 def map_aggregate(
@@ -172,7 +172,7 @@ class _Plan:
                 raise
             if columns.has_free_column(name):
                 columns.add_field(name, FieldType(object))
-                warn_once(problem, fix)
+                misuse.once("unsupported-field-type").warn("%s: %s", problem, fix)
             elif is_required:
                 raise
             elif name not in installed_attributes(cls):
@@ -219,11 +219,10 @@ def _fix_for_unstored(name: str, problem: str, fix: str) -> str:
 
 def _check_version_field(root: type) -> None:
     if attrs.fields_dict(root)["version"].default != 0:
-        warn_once(
+        misuse.once("redeclared-field").warn(
             f"{root.__qualname__} redeclares version, which the library overwrites to detect "
-            "concurrent changes",
-            "if the field has a meaning of its own, rename it, for example to edition, and give it "
-            "a column; otherwise remove the declaration",
+            "concurrent changes: if the field has a meaning of its own, rename it, for example to "
+            "edition, and give it a column; otherwise remove the declaration"
         )
 
 

@@ -21,7 +21,7 @@ from pragmatic_ddd_sqlalchemy.column_types import (
     ValueObjectType,
 )
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 
 _ColumnType = sa.types.TypeEngine[Any]
 
@@ -80,9 +80,9 @@ def check_codec(path: str, annotation: FieldType, column: sa.Column[Any]) -> Non
         stored = FieldType(column.type.codec.kind)
         classes = {annotation.outer_class, stored.outer_class}
         if len(classes) > 1 and classes <= _COLLECTIONS:
-            warn_once(
-                f"{path} is annotated as {annotation}, but {column} stores only {stored}",
-                f"give the column the type ValueObjectType(ValueCodecs().codec({annotation}))",
+            misuse.once("collection-type-mismatch").warn(
+                f"{path} is annotated as {annotation}, but {column} stores only {stored}: "
+                f"give the column the type ValueObjectType(ValueCodecs().codec({annotation}))"
             )
 
 
@@ -113,9 +113,9 @@ def watch_time_zones(entity_class: type, columns: Mapping[str, sa.Column[Any]]) 
         for name, column in times.items():
             is_aware = getattr(vars(entity).get(name), "tzinfo", None) is not None
             if is_aware and "WITH TIME ZONE" not in column.type.compile(connection.dialect):
-                warn_once(
-                    f"{column} does not store the time zone of {entity_class.__name__}.{name}",
-                    "give the column the type UtcInstantType",
+                misuse.once("time-zone-not-stored").warn(
+                    f"{column} does not store the time zone of {entity_class.__name__}.{name}: "
+                    "give the column the type UtcInstantType"
                 )
 
     if times:
@@ -133,9 +133,9 @@ def watch_rounding(entity_class: type, columns: Mapping[str, sa.Column[Any]]) ->
         user_columns = columns_of(connection.dialect)
         for column in numbers:
             if rounding := user_columns.rounding(column, connection.dialect):
-                warn_once(
-                    f"{column} is declared as {rounding.description}",
-                    f"migrate the column to a type such as {rounding.better_type}",
+                misuse.once("rounded-number").warn(
+                    f"{column} is declared as {rounding.description}: "
+                    f"migrate the column to a type such as {rounding.better_type}"
                 )
 
     if numbers:

@@ -22,6 +22,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, class_mapper
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.message_context import MessageContext, caused_by, event_fields
@@ -43,6 +44,7 @@ from pragmatic_ddd_sqlalchemy.timers.firing import TIMER_HEADER
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows, message_in
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 # A stored format: see ADR 0040.
 EARLY_HEADER = "saga-early-event"  # a JSON object with the fields that its timer replaces
@@ -206,7 +208,7 @@ class _Instance:
             self._restart(event)
             return
         elif step.if_missing == "start":
-            _logger.warning(
+            _misuse.always("saga-completed").warn(
                 "event %s (%s) does not start %s, which has completed. To run it again for the "
                 "same key, use @starts_with(..., restart=True)",
                 event.event_id,
@@ -215,7 +217,7 @@ class _Instance:
                 extra=event_fields(event, self.row["saga_type"]),
             )
         elif step.if_missing == "wait" and self.handler.can_restart:
-            _logger.warning(
+            _misuse.always("saga-completed").warn(
                 "event %s (%s) is ignored, because %s has completed, and an event does not wait "
                 "for a restart. If it can overtake the start of the next run, use a key that names "
                 'the run. If it is only late, use @handles(..., if_missing="ignore")',

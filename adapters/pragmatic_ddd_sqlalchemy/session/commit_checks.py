@@ -19,7 +19,6 @@ events too, which costs about 8% of every transaction in the process.
 
 import contextlib
 import functools
-import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary, ref
@@ -31,6 +30,7 @@ from sqlalchemy.engine.interfaces import ExecutionContext
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import has_collected, observe_by_default
 from pragmatic_ddd.errors import UnitOfWorkError
@@ -39,7 +39,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import database_of, is_autocomm
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
 from pragmatic_ddd_sqlalchemy.session.savepoints import EventStatus, FrameStack
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _MAX_NAMES = 5
 
@@ -505,7 +505,7 @@ def _report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict
         names += f" and {len(aggregates) - _MAX_NAMES} more"
     if strict:
         raise UnitOfWorkError(f"the commit would not store the events of {names}: {advice}")
-    _logger.warning(
+    _misuse.always("events-not-stored").warn(
         "the commit does not store the events of %s: %s. With SqlAlchemyOutbox(strict=True) "
         "this raises an error",
         names,

@@ -6,7 +6,7 @@ from typing import Any
 from sqlalchemy.orm import CompositeProperty, Mapper
 
 from pragmatic_ddd.domain.annotations import annotations_of
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 
 _MAPPED = re.compile(r"[\w.]*Mapped\[(.*)\]")
 _ARGUMENTS = re.compile(r"(?<!Optional)(?<!Union)\[[^\[\]]*\]")  # as in Range[int | None]
@@ -24,10 +24,9 @@ def warn_of_optional_composites(mapper: Mapper[Any]) -> None:
                     "pass composite() return_none_on=lambda *values: all(value is None for value "
                     "in values)"
                 )
-            warn_once(
+            misuse.once("optional-composite").warn(
                 f"{mapper.class_.__qualname__}.{composite.key} is optional, but is never None, "
-                f"because NULL columns give an empty {composite.composite_class.__name__}",
-                fix,
+                f"because NULL columns give an empty {composite.composite_class.__name__}: {fix}"
             )
 
 

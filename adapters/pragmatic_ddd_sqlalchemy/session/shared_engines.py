@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 
 _RUNNING = "_pragmatic_ddd_running_outboxes"  # an attribute of an engine
 
@@ -30,10 +30,9 @@ def warn_if_shared(engine: sa.Engine, used: sa.Table) -> None:
     """Warn if the engine, which has given a session its outbox, has another running one."""
     running = vars(engine).get(_RUNNING) or vars(root_engine(engine)).get(_RUNNING, ())
     if len(names := sorted(set(running))) > 1:
-        warn_once(
+        misuse.once("shared-engine").warn(
             f"a plain session has stored events in {used.fullname}, but running applications with "
             f"the outboxes {', '.join(names)} share its engine, so the subscribers of the others "
-            "do not get these events",
-            "use one Application with a Router for each bounded context, or take the session from "
-            "the right application, with app.execute or app.session()",
+            "do not get these events: use one Application with a Router for each bounded context, "
+            "or take the session from the right application, with app.execute or app.session()"
         )

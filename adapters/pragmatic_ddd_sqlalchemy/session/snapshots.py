@@ -30,6 +30,7 @@ from pragmatic_ddd_sqlalchemy.backends.selection import BACKENDS
 from pragmatic_ddd_sqlalchemy.column_types.enum_value import EnumValueType
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
 from pragmatic_ddd_sqlalchemy.column_types.utc_instant import UtcInstantType
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.children import (
     declared_relationships,
     holds_children,
@@ -50,7 +51,6 @@ from pragmatic_ddd_sqlalchemy.session.shared_objects import (
     own_copy,
     variants_of,
 )
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
 _SNAPSHOTS = "pragmatic_ddd.snapshots"  # keys in InstanceState.info
 _KEPT_COMPOSITES = "pragmatic_ddd.kept_composites"
@@ -118,10 +118,10 @@ class MutableAttributes:
                     compare(column_value, known) is Comparison.CHANGED
                     for known in (before, fingerprint(field))
                 ):
-                    warn_once(
+                    misuse.once("composite-conflict").warn(
                         f"{state.class_.__qualname__}.{composite} differs from its column {name}, "
-                        "and only the column is stored",
-                        "change either the composite or its column, not both",
+                        "and only the column is stored: change either the composite or its "
+                        "column, not both"
                     )
                 else:
                     setattr(state.obj(), name, field)

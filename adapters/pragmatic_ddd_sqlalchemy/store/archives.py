@@ -5,7 +5,6 @@ schema. Both kinds of table are recognized by the indexes that are named after t
 archive keeps its old index names, so renaming it is how an operator stops archiving.
 """
 
-import logging
 import math
 import time
 
@@ -13,12 +12,13 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_sqlalchemy.errors import is_denied
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.tables import outbox_archive_table, outbox_message
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 ARCHIVE_ADVICE = (
     "pass archive=True to Application, or archive= to a custom store; to stop archiving, remove "
@@ -79,7 +79,7 @@ class ArchiveGuard:
 
     outbox: sa.Table
     _allowed_until: float = attrs.field(default=-math.inf, init=False)
-    _logged_at: float = attrs.field(default=-math.inf, init=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
 
     def allows_delete(self, connection: sa.Connection, *, is_full_batch: bool) -> bool:
         """Return whether a batch may be deleted, and log the reason if not."""
@@ -89,9 +89,9 @@ class ArchiveGuard:
         archive = find_archive(self.outbox, connection)
         if archive is None:
             self._allowed_until = now + _RECHECK_SECONDS
-        elif now >= self._logged_at + _LOG_EVERY_SECONDS:
-            self._logged_at = now
-            _logger.warning("%s: %s", describe_unused(archive, self.outbox), ARCHIVE_ADVICE)
+        else:
+            report = self._misuse.once("unused-archive", self.outbox, every=_LOG_EVERY_SECONDS)
+            report.warn("%s: %s", describe_unused(archive, self.outbox), ARCHIVE_ADVICE)
         return archive is None
 
 

@@ -6,13 +6,13 @@ tenants with separate schemas may use the same ids as keys.
 
 import contextlib
 import json
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -20,7 +20,7 @@ from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.sql import Values
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 # A stored format: see ADR 0040.
 JOB_TIMER = "job"  # a job replaces or cancels the timer with this name
@@ -50,7 +50,7 @@ class ScheduledJobs:
     def __init__(self, timers: _ITimerRows) -> None:
         self.propagate: Sequence[str] = ()
         self._timers = timers
-        self._reported: set[str] = set()
+        self._misuse = _misuse.scoped()
 
     def add_without_replacing(self, connection: sa.Connection, rows: Sequence[Values]) -> None:
         """Insert jobs without a key. One whose generated key is taken gets a new one.
@@ -79,7 +79,7 @@ class ScheduledJobs:
             for change in changes
             if (job := _job_in(change)) is not None
             and not is_default_job_key(job.aggregate_id)
-            and job.event_type not in self._reported
+            and not self._misuse.has_logged("job-key-without-tenant", job.event_type)
         ]
         stored = self._read(connection, "headers", [owner_key for owner_key, _ in jobs])
         waiting = {owner_key: _parsed_headers(text) for owner_key, text in stored.items()}
@@ -90,9 +90,8 @@ class ScheduledJobs:
     def _compare(self, job: OutboxMessage, replaced: Mapping[str, str]) -> None:
         for header in self.propagate:
             values = {job.headers.get(header), replaced.get(header)} - {None}
-            if len(values) > 1 and job.event_type not in self._reported:
-                self._reported.add(job.event_type)
-                _logger.warning(
+            if len(values) > 1:
+                self._misuse.once("job-key-without-tenant", job.event_type).warn(
                     "job %s with the key %r replaces a waiting job that has another value in the "
                     "header %r. All tenants share the keys of jobs: include the tenant in the key, "
                     'as in aggregate_id=f"{tenant}/{id}"',

@@ -6,11 +6,11 @@ two transactions that lock the same gap and then insert into it would deadlock.
 
 import contextlib
 import datetime as dt
-import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage, OutboxMode
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerChange, TimerKind
@@ -36,7 +36,7 @@ from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import (
     with_distinct_keys,
 )
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 OnApplied = Callable[[sa.Connection, Sequence[TimerChange]], None]
 
@@ -251,7 +251,7 @@ class TimerRows:
                 "published: add a @handles method, which can collect an event for others"
             )
         if subscriber := self.subscribed.pop(event_type, None):
-            _logger.warning(
+            _misuse.always("timeout-not-published").warn(
                 "subscriber %r will not receive the %s that saga %s schedules, because timeouts "
                 "are not published: collect another event in the saga's method",
                 subscriber,

@@ -1,39 +1,27 @@
 """Logs each warning about settings once, although an application binds them many times."""
 
-from collections.abc import Iterator
-
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.configuration.sources import LayeredConfigurationSource
-from pragmatic_ddd.ports.configuration import IConfigurationSource
 
 
 @attrs.frozen
-class LoggedWarnings:
-    """A layer without settings, which remembers the warnings about the source that it is in."""
+class MisuseLayer:
+    """A layer without settings, which is the scope of the warnings about its source."""
 
-    texts: set[str] = attrs.field(factory=set, init=False, eq=False, repr=False)
+    scope: MisuseLog = attrs.field(factory=lambda: MisuseLog(__name__), eq=False, repr=False)
 
     def get(self, key: str) -> None:
         """Return no setting."""
         del key
 
 
-def is_new_warning(source: IConfigurationSource, text: str) -> bool:
-    """Remember a warning, and return whether it must be logged."""
-    memory = next(_memories(source), None)
-    if memory is None:
-        return True
-    is_new = text not in memory.texts
-    memory.texts.add(text)
-    return is_new
-
-
-def _memories(source: object) -> Iterator[LoggedWarnings]:
-    if isinstance(source, LoggedWarnings):
-        yield source
-    elif isinstance(source, LayeredConfigurationSource):
-        for layer in source.sources:
-            yield from _memories(layer)
-    elif (wrapped := getattr(source, "_warns_for", None)) is not None:
-        yield from _memories(wrapped)
+def scope_of(source: object) -> MisuseLog | None:
+    """Return the scope of the source's ``MisuseLayer``, if it has one."""
+    if isinstance(source, MisuseLayer):
+        return source.scope
+    if isinstance(source, LayeredConfigurationSource):
+        return next(filter(None, map(scope_of, source.sources)), None)
+    wrapped = getattr(source, "_warns_for", None)
+    return None if wrapped is None else scope_of(wrapped)

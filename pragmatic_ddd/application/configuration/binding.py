@@ -4,15 +4,15 @@ import contextlib
 import datetime as dt
 import difflib
 import functools
-import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, TypeVar, cast, get_type_hints
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import RedactedValueError, check_port, may_hold_credentials
-from pragmatic_ddd.application.configuration._warnings import is_new_warning
+from pragmatic_ddd.application.configuration._warnings import scope_of
 from pragmatic_ddd.application.configuration.setting_types import (
     Parser,
     may_mean_months,
@@ -29,7 +29,7 @@ from pragmatic_ddd.application.configuration.starter_settings import starter_pro
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 _UNKNOWN_KEY = "unknown setting %s is ignored; the nearest valid key is %s"
 ConfigT = TypeVar("ConfigT", bound=attrs.AttrsInstance)
 _Field = tuple["attrs.Attribute[Any]", object]
@@ -157,8 +157,7 @@ class _Binder:
             self.problems.append(f"{key}{shown}{self._origin(key)}{detail}")
             return _UNSET
         if isinstance(value, dt.timedelta) and may_mean_months(str(setting)):
-            _warn(
-                self.source,
+            _misuse.scoped(scope_of(self.source)).once("ambiguous-duration").warn(
                 "setting %s%s: M is read as minutes, not months; write min, or days such as 30d",
                 key,
                 self._origin(key),
@@ -336,38 +335,34 @@ def warn_of_unknown_keys(
         valid: All keys of the config.
         reported: Keys to skip because they cause an error.
     """
+    misuse = _misuse.scoped(scope_of(source))
+    unknown = misuse.once("unknown-setting")
     for problem in starter_problems(source, valid, section=prefix):
-        _warn(source, "%s", problem)
+        misuse.once("java-setting").warn("%s", problem)
     keys_by_normalized_name = {_normalized(key.removeprefix(prefix)): key for key in valid}
     for key in map(str, keys_of(source)):
         if key in valid or key in reported:
             continue
         if key == prefix and isinstance(source.get(key), list):
-            _warn(
-                source,
+            misuse.once("ignored-setting").warn(
                 "setting %s%s is ignored: expected a table, got a list; in TOML write [%s]",
                 key,
                 origin_of(source, key),
                 key,
             )
         elif nearest := _intended_key(key, prefix, keys_by_normalized_name, is_shared=False):
-            _warn(source, _UNKNOWN_KEY, key + origin_of(source, key), nearest)
+            unknown.warn(_UNKNOWN_KEY, key + origin_of(source, key), nearest)
     variables = set(map(variable_of, valid))
     for start, name in variables_of(source):
         if name in variables or _SERVICE_LINK.search(name):
             continue
         if nearest := _intended_key(name, prefix, keys_by_normalized_name, is_shared=not start):
-            _warn(source, _UNKNOWN_KEY, start + name, f"{start}{variable_of(nearest)} ({nearest})")
+            unknown.warn(_UNKNOWN_KEY, start + name, f"{start}{variable_of(nearest)} ({nearest})")
 
 
 def warn_of_unknown_key(name: str, nearest: str) -> None:
     """Log one unknown name."""
-    _logger.warning(_UNKNOWN_KEY, name, nearest)
-
-
-def _warn(source: IConfigurationSource, template: str, *values: object) -> None:
-    if is_new_warning(source, template % values):
-        _logger.warning(template, *values)
+    _misuse.always("unknown-setting").warn(_UNKNOWN_KEY, name, nearest)
 
 
 def _intended_key(

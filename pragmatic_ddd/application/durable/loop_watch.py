@@ -17,11 +17,13 @@ from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.durable.calls import HandlerCall
 from pragmatic_ddd.application.durable.supervision import CallSupervisor
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _INTERVAL = dt.timedelta(milliseconds=100)
 # Checks are counted instead of seconds, because a suspended process makes none.
@@ -48,7 +50,7 @@ class LoopWatch:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._loop_thread_id: int | None = None
         self._probe: _Probe | None = None
-        self._logged_at: dict[str | None, float] = {}
+        self._misuse = _misuse.scoped()
         self._is_needed: Callable[[], bool] = lambda: False
         self._on_resume: Callable[[], None] = lambda: None
         self._lock = threading.Lock()
@@ -155,13 +157,9 @@ class LoopWatch:
 
     def _log(self, call: HandlerCall | None) -> None:
         subscriber = None if call is None else call.subscriber
-        logged_at = self._logged_at.get(subscriber)
-        if logged_at is not None and time.monotonic() - logged_at < _REPEAT_SECONDS:
-            return
-        self._logged_at[subscriber] = time.monotonic()
         frame = sys._current_frames().get(self._loop_thread_id or 0)  # noqa: SLF001  # documented
         stack = "".join(traceback.format_stack(frame, _LOGGED_FRAMES)) if frame else "unknown"
-        _logger.warning(
+        self._misuse.once("blocked-event-loop", subscriber, every=_REPEAT_SECONDS).warn(
             "%s the event loop for more than a second, so async subscribers wait in this process. "
             "Await the call, pass it to asyncio.to_thread(), or use a plain def. It is at:\n%s",
             "a task has blocked" if call is None else f"subscriber {subscriber!r} has blocked",

@@ -9,6 +9,7 @@ from typing import Final, Protocol
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.durable.outcomes import Item
@@ -28,6 +29,7 @@ from pragmatic_ddd.ports.deliveries import IDeliveryStore, Registration, Subscri
 from pragmatic_ddd.ports.metrics import IEventMetrics, StallReason
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 HEARTBEAT_INTERVAL: Final = dt.timedelta(seconds=10)
 UNSERVED_AFTER: Final = dt.timedelta(minutes=5)
@@ -156,7 +158,7 @@ class DeliveryMonitor:
         others = self.store.heartbeat(served)
         unserved = {key for key, age in others.items() if key in declared and age >= UNSERVED_AFTER}
         for name, event_type in sorted(unserved - self._unserved):
-            _logger.warning(
+            _misuse.always("unserved-subscriber").warn(
                 "group %s stores %s for subscriber %r, which no worker is running. Start one "
                 "with: pragmatic-ddd run --subscriber %r",
                 self.group,

@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, TypeAlias
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.dispatch import Dispatcher, Outcome, SubscriberOutcome
 from pragmatic_ddd.application.events.formats import TopicFormat, Unrecognized, decode_foreign
@@ -42,6 +43,7 @@ from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalo
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
 
 _logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 Delay: TypeAlias = Callable[[ReceivedEvent, Subscriber], None]
 Outcomes: TypeAlias = dict[str, SubscriberOutcome]
@@ -329,7 +331,7 @@ class EventConsumption:
                 event_type,
             )
         else:
-            _logger.warning(
+            _misuse.always("unknown-event-type").warn(
                 "%s: group %s has no subscriber for %s, and that type is not registered; events "
                 "of this type are ignored and not redelivered. If an event was renamed, register "
                 "its new name",
@@ -341,7 +343,9 @@ class EventConsumption:
     def _report_unrecognized(self, reason: str, where: str) -> None:
         report_unrecognized(self.metrics, self.group)
         if self._is_first(reason):
-            _logger.warning("%s: %s; such messages are ignored", where, reason)
+            _misuse.always("unrecognized-message").warn(
+                "%s: %s; such messages are ignored", where, reason
+            )
 
     def _is_first(self, ignored: str) -> bool:
         with self._lock:

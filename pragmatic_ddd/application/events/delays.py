@@ -1,13 +1,13 @@
 """Reports ``DELAYED`` subscribers that an event manager may call before their delay has passed."""
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 @attrs.frozen
@@ -42,4 +42,4 @@ class DelayLimitation:
             if one.delivery is Delivery.DELAYED
         ]
         for problem in self.problems(codes):
-            _logger.warning("%s: %s", problem, self.fix)
+            _misuse.always("unreliable-delay").warn("%s: %s", problem, self.fix)

@@ -1,7 +1,6 @@
 """Topic formats, which convert between events and messages that are not CloudEvents."""
 
 import hashlib
-import logging
 import re
 import zlib
 from abc import ABC, abstractmethod
@@ -10,6 +9,7 @@ from typing import ClassVar, TypeAlias
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.events import wire_format as wire
 from pragmatic_ddd.application.events.decoding_errors import outage_behind
@@ -23,7 +23,7 @@ from pragmatic_ddd.ports.message_headers import REDRIVEN
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _JAVA_CLASS = re.compile(rb'("realEventName"\s*:\s*")(?:redriven:)?')
 
@@ -93,7 +93,7 @@ Formats: TypeAlias = Mapping[str, TopicFormat | Decoder]
 @attrs.frozen
 class _DecoderFormat(TopicFormat):
     decoder: Decoder
-    _logged: set[tuple[str, str]] = attrs.field(factory=set, init=False, eq=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, eq=False, repr=False)
 
     def decode(
         self, message: ForeignMessage, serializer: IEventSerializer
@@ -129,9 +129,8 @@ class _DecoderFormat(TopicFormat):
             effects["event_id"] = "only the broker's id can identify such a message"
         for field, effect in effects.items():
             value = getattr(event, field)
-            if contains_null(value) and (event.event_type, effect) not in self._logged:
-                self._logged.add((event.event_type, effect))
-                _logger.warning(
+            if contains_null(value):
+                self._misuse.once("null-id", event.event_type, effect).warn(
                     "the decoder of topic %s gave %s the %s %r, which looks like a null converted "
                     "to text: %s. Check for a missing value in the decoder",
                     *(message.topic, event.event_type, field, value, effect),

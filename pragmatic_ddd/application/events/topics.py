@@ -1,11 +1,11 @@
 """Resolves the topic of an event from settings."""
 
 import difflib
-import logging
 from collections.abc import Callable, Iterable
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import implements, is_callable
 from pragmatic_ddd.application.configuration.binding import warn_of_unknown_key
 from pragmatic_ddd.application.configuration.sources import (
@@ -20,7 +20,7 @@ from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _PREFIX = "event.topic"
 _DEFAULT = f"{_PREFIX}.default"
@@ -81,7 +81,7 @@ class ConfigurableTopicResolver:
         java_keys = list(java_topic_keys(self.source, event_types))
         for each in java_keys:
             if not each.is_replaced:
-                _logger.warning("%s", each.problem)
+                _misuse.always("java-setting").warn("%s", each.problem)
         valid = [f"{_PREFIX}.{each.event_type}" for each in event_types]
         self._warn_of_near_misses([*valid, *(each.key for each in java_keys)])
         for event_type in event_types:

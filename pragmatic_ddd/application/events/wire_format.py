@@ -11,13 +11,13 @@ have no content type, and the official SDK's v1 Kafka binding sends that of the 
 import base64
 import contextlib
 import json
-import logging
 import re
 from collections.abc import Mapping
 from typing import Final
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.events.null_ids import is_null_id
 from pragmatic_ddd.application.json_members import members_of, starts_object
@@ -32,7 +32,7 @@ from pragmatic_ddd.ports.consumer import ReceivedEvent as ReceivedEvent  # noqa:
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 # CloudEvents 1.0
 SPECVERSION: Final = "specversion"
@@ -219,7 +219,7 @@ def received_event(
     redriven = redriven or topic.endswith(DEAD_LETTER_SUFFIX)
     attributes, body = in_binary_mode(attributes, body, where=where)
     if is_null_id(attributes.get(ID)):
-        _logger.warning(
+        _misuse.always("null-id").warn(
             "%s: the id %r looks like a null converted to text, and events that share it are "
             "dropped as duplicates: correct the producer",
             *(where, attributes[ID]),

@@ -5,15 +5,15 @@ one domain event share its id, and arrive at about the same time. The second is 
 because it may be another version of the same message.
 """
 
-import logging
 import threading
 from collections import OrderedDict
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.message_context import event_fields
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.domain.events import DomainEvent
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _MAX_EVENTS = 2000
 
@@ -41,7 +41,7 @@ class RecentEvents:
         with self._lock:
             handled = self._handled.get((subscriber, dropped.event_id))
         if handled is not None and handled != (dropped.event_type, dropped.aggregate_id):
-            _logger.warning(
+            _misuse.always("reused-event-id").warn(
                 "subscriber %r dropped %s of aggregate %r as a duplicate, because its id %s is "
                 "also that of %s of aggregate %r: to handle both, give them different ids, or use "
                 "a separate subscriber name for each event type",

@@ -4,12 +4,12 @@ An event is encoded once, when it is stored, and the stored bytes are sent uncha
 """
 
 import datetime as dt
-import logging
 from collections.abc import Callable, Iterable, Mapping
 
 import attrs
 from attrs import validators
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.message_context import (
@@ -37,7 +37,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.timers import TimerChange
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 LARGEST_PAYLOAD_BYTES = 4 * 1024 * 1024 - 64 * 1024
 
@@ -86,7 +86,7 @@ class EventEncoding:
     largest_payload_bytes: int = attrs.field(
         default=LARGEST_PAYLOAD_BYTES, validator=[of_type(int), validators.ge(1)]
     )
-    _reported_headers: set[str] = attrs.field(factory=set, init=False, eq=False, repr=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, eq=False, repr=False)
 
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
         """Encode an event, keeping its sequence position (aggregate version and event index).
@@ -204,10 +204,7 @@ class EventEncoding:
         return headers
 
     def _warn_of_broken_chain(self, event: DomainEvent) -> None:
-        if CORRELATION_ID in self._reported_headers:
-            return
-        self._reported_headers.add(CORRELATION_ID)
-        _logger.warning(
+        self._misuse.once("correlation-id-replaced", "any").warn(
             "event %s (%s): the headers function replaced the correlation id of the handled "
             "message, which breaks the chain of events. Outside a request, omit the key %r. To "
             "start a new chain on purpose, pass headers= to enqueue or record_event",

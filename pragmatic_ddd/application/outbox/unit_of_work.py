@@ -6,8 +6,6 @@ adapter's unit of work, or a plain session with the outbox attached.
 
 import contextlib
 import datetime as dt
-import functools
-import logging
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -16,6 +14,7 @@ from typing import Protocol, cast
 import attrs
 from attrs.validators import optional
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type, offers
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
@@ -29,7 +28,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage, Reservation, Store
 from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd.ports.transactions import ITransactionOperations
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 class _ICanJoin(Protocol):
@@ -118,22 +117,18 @@ class OutboxUnitOfWork(RepositoryUnitOfWork):
                 joined.enter_context(store_transactions._joining(self.transactions))  # noqa: SLF001
             # A custom store may find the transaction in a way that is not visible here.
             if getattr(store_transactions, "is_active", None) is False:
-                _warn_of_separate_commits(messages[0].aggregate_type)
+                _misuse.once("events-committed-separately").warn(
+                    "OutboxUnitOfWork commits the events of %s separately from the aggregate, so "
+                    "they remain if its commit fails: the store cannot join the transaction, as on "
+                    "another engine. Give store.transactions to the unit of work and to its "
+                    "repositories",
+                    messages[0].aggregate_type,
+                )
             return self.store.store(messages, reservation=self._reservation)
 
     def _cancel(self) -> None:
         if self.eager is not None and self._reservation is not None:
             self.eager.cancel(self._reservation)
-
-
-@functools.lru_cache(maxsize=1000)  # once for each type
-def _warn_of_separate_commits(aggregate_type: str) -> None:
-    _logger.warning(
-        "OutboxUnitOfWork commits the events of %s separately from the aggregate, so they remain "
-        "if its commit fails: the store cannot join the transaction, as on another engine. Give "
-        "store.transactions to the unit of work and to its repositories",
-        aggregate_type,
-    )
 
 
 @attrs.frozen(kw_only=True)

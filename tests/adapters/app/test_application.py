@@ -44,6 +44,7 @@ from tests.adapters.app.shop import (
 from tests.script import child_environment
 from tests.tcp_gate import TcpGate
 from tests.waiting import eventually
+from tests.warning_codes import warning_codes
 
 
 @pytest.fixture
@@ -147,7 +148,7 @@ def test_events_stored_before_the_start_warn_once_and_are_delivered_later(engine
     commit(engine, Order(id=1).pay(1))
     commit(engine, Order(id=2).pay(2))
 
-    assert caplog.text.count("the application is not running in this process") == 1
+    assert warning_codes(caplog).count("application-not-started") == 1
     with app:
         assert app.wait_until_idle()
     assert len(seen) == 2

@@ -8,8 +8,8 @@ from typing import Protocol
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.durable.calls import HandlerCall
-from pragmatic_ddd.application.periodic import Reminder
 
 COMMENTS = r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
 _COMMIT = re.compile(rf"{COMMENTS}(?:COMMIT|END)\b", re.IGNORECASE | re.DOTALL)
@@ -89,7 +89,7 @@ class ITransactionRules(Protocol):
         return
 
     def reporting_long_lock(
-        self, dialect: sa.Dialect, key: tuple[str, ...], reminder: Reminder
+        self, dialect: sa.Dialect, key: tuple[str, ...], scope: MisuseLog
     ) -> AbstractContextManager[None] | None:
         """Return a block that warns if a handler keeps the lock of ``take_write_lock`` for long."""
         return None

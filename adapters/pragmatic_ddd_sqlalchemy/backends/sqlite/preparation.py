@@ -2,16 +2,16 @@
 
 import contextlib
 import datetime as dt
-import logging
 import sqlite3
 import time
 
 import sqlalchemy as sa
 from sqlalchemy.engine.interfaces import DBAPIConnection, DBAPICursor
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_sqlalchemy.backends.connection_options import reads_only
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 
 def is_in_memory(engine: sa.Engine) -> bool:
@@ -73,7 +73,7 @@ def _warn_of_switch(cursor: DBAPICursor, url: sa.URL) -> None:
     if _first_value(cursor, "PRAGMA journal_mode") != "wal":
         return  # it is in memory, or its file system does not support WAL
     if _first_value(cursor, "SELECT count(*) FROM sqlite_master WHERE type = 'table'"):
-        _logger.warning(
+        _misuse.always("sqlite-switched-to-wal").warn(
             "switched the SQLite database %s to WAL mode, so a copy of that file alone lacks "
             "recent commits: back it up with VACUUM INTO. To undo the switch, pass "
             "Application(prepare_sqlite=False) and run PRAGMA journal_mode = DELETE once",

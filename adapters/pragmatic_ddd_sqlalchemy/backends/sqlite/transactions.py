@@ -6,8 +6,8 @@ from typing import cast
 
 import sqlalchemy as sa
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.durable.calls import HandlerCall
-from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import (
     IRunningStatements,
     ITransactionRules,
@@ -38,11 +38,11 @@ class SqliteTransactionRules(ITransactionRules):
         unprepared.release_write_lock(connection)
 
     def reporting_long_lock(
-        self, dialect: sa.Dialect, key: tuple[str, ...], reminder: Reminder
+        self, dialect: sa.Dialect, key: tuple[str, ...], scope: MisuseLog
     ) -> AbstractContextManager[None] | None:
         if not unprepared.is_unprepared(dialect):
             return None
-        return unprepared.reporting_long_lock(key, reminder)
+        return unprepared.reporting_long_lock(key, scope)
 
     def track_statements(self, connection: sa.Connection, call: HandlerCall) -> IRunningStatements:
         driver = cast("sqlite3.Connection", connection.connection.driver_connection)

@@ -11,7 +11,6 @@ a transaction that has only read holds no lock. That leaves three gaps, which th
 """
 
 import contextlib
-import logging
 import re
 import sqlite3
 import time
@@ -23,12 +22,12 @@ import sqlalchemy as sa
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.message_context import handled_event_fields
-from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd_sqlalchemy.backends.sqlite.writer_queue import WriterQueue
 
-_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
 
 _LONG_LOCK_SECONDS = 2.0  # by default, the driver waits 5 s for a lock
 _UNPREPARED = "_pragmatic_ddd_unprepared"  # an attribute of the dialect, which engine copies share
@@ -87,16 +86,16 @@ def release_write_lock(connection: sa.Connection) -> None:
 
 
 @contextlib.contextmanager
-def reporting_long_lock(key: tuple[str, ...], reminder: Reminder) -> Iterator[None]:
+def reporting_long_lock(key: tuple[str, ...], scope: MisuseLog) -> Iterator[None]:
     """Warn if a handler keeps the write lock, for which the application's own writes must wait."""
     started = time.monotonic()
     try:
         yield
     finally:
         seconds = time.monotonic() - started
-        if seconds >= _LONG_LOCK_SECONDS and reminder.take():
+        if seconds >= _LONG_LOCK_SECONDS:
             call = current_call.get()
-            _logger.warning(
+            _misuse.scoped(scope).once("sqlite-long-lock", "any", every=60).warn(
                 "the handler of event %s held SQLite's write lock for %.0f s, so other writes can "
                 'fail with "database is locked". It takes the lock at the first use of its session '
                 "parameter: make slow calls before that, or read in a session of your own",

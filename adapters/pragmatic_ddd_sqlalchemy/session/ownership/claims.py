@@ -10,9 +10,9 @@ from sqlalchemy.orm.collections import collection_adapter
 
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.children import Relationship, loaded_members
 from pragmatic_ddd_sqlalchemy.session.savepoints import ListOfParent, State
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 
 Link = tuple[State, Relationship]  # a child, and the relationship through which parents hold it
 
@@ -74,10 +74,10 @@ class Decision:
                 if relationship.uselist
                 else "set the first field to None"
             )
-            warn_once(
+            misuse.once("child-in-two-parents").warn(
                 f"one {child.class_.__name__} has moved from {_path(former, relationship)} to "
-                f"{_path(owner, relationship)}, although it was still in the first {place}",
-                f"to move a child, {steps}; to copy it, create a new one",
+                f"{_path(owner, relationship)}, although it was still in the first {place}: "
+                f"to move a child, {steps}; to copy it, create a new one"
             )
         return bool(moves)
 

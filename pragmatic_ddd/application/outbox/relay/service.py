@@ -23,6 +23,7 @@ from types import FrameType
 
 import attrs
 
+from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import of_type, safe_repr
 from pragmatic_ddd.application.log_lines import describe_error
 from pragmatic_ddd.application.outbox.config import mode_of
@@ -33,6 +34,7 @@ from pragmatic_ddd.ports import ILifecycle, OutboxMode
 
 # Users configure this logger through the package that exports ``RelayService``.
 _logger = logging.getLogger("pragmatic_ddd_relay.service")
+_misuse = MisuseLog("pragmatic_ddd_relay.service")
 
 _DEFAULT_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=30)
 _FOREVER = dt.timedelta(days=36_500)
@@ -185,7 +187,9 @@ class RelayService:
 
     def _relay_and_maintain(self) -> int:
         if (mode := mode_of(self.application.relay.store)) is not OutboxMode.RELAY:
-            _logger.warning("outbox.mode is %s: --once only purges, and confirms nothing", mode)
+            _misuse.always("ignored-setting").warn(
+                "outbox.mode is %s: --once only purges, and confirms nothing", mode
+            )
         exit_code = self._drain()
         while exit_code == SUCCESS and self._signal is None and not self.application.is_idle():
             time.sleep(_IDLE_POLL_SECONDS)

@@ -18,6 +18,7 @@ from tests.script import ROOT
 from tests.waiting import eventually
 
 SECRET = "4111-1111"
+_LOG = re.compile("logger|misuse")
 _ABOUT_ONE_EVENT = re.compile(r"\b(?<!recurring )(event|message|job|delivery) %[sr]")
 
 
@@ -130,7 +131,7 @@ def test_every_record_that_names_an_event_passes_its_fields():
     calls = [
         (path, node)
         for path in sources
-        if "logger." in (text := path.read_text())
+        if _LOG.search(text := path.read_text())
         for node in ast.walk(ast.parse(text))
         if isinstance(node, ast.Call) and _names_an_event(node)
     ]
@@ -144,7 +145,7 @@ def test_every_record_that_names_an_event_passes_its_fields():
 
 
 def _names_an_event(call):
-    if not isinstance(call.func, ast.Attribute) or "logger" not in ast.unparse(call.func.value):
+    if not isinstance(call.func, ast.Attribute) or not _LOG.search(ast.unparse(call.func.value)):
         return False
     texts = [argument.value for argument in call.args[:2] if isinstance(argument, ast.Constant)]
     return any(_ABOUT_ONE_EVENT.search(str(text)) for text in texts)

@@ -12,8 +12,9 @@ from sqlalchemy import orm
 from pragmatic_ddd_app import Application, Job, Router, SessionScope, enqueue
 from pragmatic_ddd_app.session_arguments import outbox_of, sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from tests.waiting import eventually
+from tests.warning_codes import warning_codes
 
 
 class SendMail(Job, name="flask.send-mail"):
@@ -59,7 +60,7 @@ class Shop:
 
 @pytest.fixture
 def shop(tmp_path):
-    warn_once.cache_clear()
+    misuse.logged_at.clear()
     shop = Shop(tmp_path)
     yield shop
     for engine in shop.engines:
@@ -191,6 +192,7 @@ def test_a_commands_uncommitted_writes_are_reported_and_kept(
 
     is_reported = step in ("adds", "flushes")
     assert ["in place of db.session" in text for text in caplog.messages] == [True] * is_reported
+    assert warning_codes(caplog) == ["uncommitted-scoped-session"] * is_reported
 
 
 @pytest.mark.parametrize(

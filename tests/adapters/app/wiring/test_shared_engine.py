@@ -8,13 +8,14 @@ from sqlalchemy import orm
 
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_table
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from tests.adapters.app.execution.bank import Account, Base, Deposited
+from tests.warning_codes import warning_codes
 
 
 @pytest.fixture
 def engine(tmp_path):
-    warn_once.cache_clear()
+    misuse.logged_at.clear()
     engine = create_sqlite_engine(tmp_path / "contexts.db")
     Base.metadata.create_all(engine)
     yield engine
@@ -51,7 +52,7 @@ def test_an_event_of_a_plain_session_is_reported_if_its_outbox_is_ambiguous(
         session = first.session() if harmless == "own session" else orm.Session(engine)
         open_account(session, with_event=harmless != "no event")
 
-    assert len(caplog.messages) == (harmless is None)
+    assert warning_codes(caplog) == ["shared-engine"] * (harmless is None)
     assert ("stored events in second_outbox" in caplog.text) is (harmless is None)
 
 

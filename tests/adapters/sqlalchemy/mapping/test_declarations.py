@@ -18,7 +18,7 @@ from pragmatic_ddd import AggregateRoot, DomainError, Entity, check_invariants, 
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType, map_aggregate
 from pragmatic_ddd_sqlalchemy.column_types import ExactDecimalType, UtcInstantType
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from tests.adapters.sqlalchemy.mapping.tours import (
     Contact,
     Currency,
@@ -348,7 +348,7 @@ def test_a_private_id_field_is_named_as_a_limit():
     ("default", "warns"), [({}, True), ({"version": 1}, True), ({"version": 0}, False)]
 )
 def test_a_redeclared_version_needs_the_default_zero(default, warns, caplog):
-    warn_once.cache_clear()
+    misuse.logged_at.clear()
     members = {"__annotations__": {"version": int}, **default}
     map_aggregate(type("Document", (AggregateRoot,), members), orders_with())
 

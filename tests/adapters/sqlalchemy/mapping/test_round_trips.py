@@ -20,7 +20,7 @@ from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import map_aggregate
 from pragmatic_ddd_sqlalchemy.column_types import EnumValueType, ExactDecimalType, IdType
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
 from tests.adapters.sqlalchemy.mapping.tours import (
     Cancelled,
@@ -34,6 +34,7 @@ from tests.adapters.sqlalchemy.mapping.tours import (
     TourId,
     Visit,
 )
+from tests.warning_codes import warning_codes
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 PRICE = Money(amount=Decimal("99.50"), currency=Currency.EUR)
@@ -258,12 +259,12 @@ def test_a_child_moves_to_another_parent(app, tour, removes_first):
     "reorder", [lambda visits: visits.reverse(), lambda visits: visits.append(visits.pop(0))]
 )
 def test_reordering_without_a_position_column_warns(tour, caplog, reorder):
-    warn_once.cache_clear()
+    misuse.logged_at.clear()
     tour.stops[0].visits.insert(2, Visit(sight="zoo"))
     assert caplog.text == ""
 
     reorder(tour.stops[0].visits)
-    assert "the order of a list of Visit is not stored" in caplog.text
+    assert warning_codes(caplog) == ["child-order-not-stored"]
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Retry, Versioned, commands_in
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from tests.adapters.sqlalchemy.durable.service import rows
 
 PATIENCE = dt.timedelta(seconds=30)
@@ -53,7 +53,7 @@ class Tab(Base, Versioned, AggregateRoot, name="tab"):
 
 @pytest.fixture(autouse=True)
 def tables(database):
-    warn_once.cache_clear()
+    misuse.logged_at.clear()
     Base.metadata.create_all(database)
     yield
     Base.metadata.drop_all(database)

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd_app import AggregateRoot, Application, Versioned
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 
 
 @dataclasses.dataclass(frozen=True)
@@ -48,7 +48,7 @@ def test_it_is_reported_if_it_is_never_none(annotation, factory, options, caplog
         city: orm.Mapped[str | None] = orm.mapped_column()
         address: annotation = orm.composite(*factory, "street", "city", **options)
 
-    warn_once.cache_clear()
+    misuse.logged_at.clear()
     engine = sa.create_engine("sqlite://")
     app = Application.service("shop", engine, metadata=Base.metadata, roles=[])
     Order.__table__.create(engine)

@@ -11,8 +11,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.unstored import dismiss_all
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
 from tests.databases import EVERY_DATABASE, own_database, start_in_wal_mode
 from tests.model.aggregates.differential.entry_points import Command, Service
 from tests.model.aggregates.differential.rows import Rows
@@ -80,7 +80,7 @@ def _run(scenario, service, rows, caplog):
     # An earlier command must neither cause nor suppress anything in this one.
     DEFAULT_NOTES.clear()
     dismiss_all()
-    warn_once.cache_clear()
+    misuse.logged_at.clear()
     caplog.clear()
     command = Command(scenario, service, rows)
     with warnings.catch_warnings(record=True, action="always") as emitted:

@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_sqlalchemy.warn_once import warn_once
+from pragmatic_ddd_sqlalchemy.misuse import misuse
 from tests.adapters.sqlalchemy.session.ownership.shop import Base, Noted, Shop
 from tests.databases import EVERY_DATABASE, own_database
 
@@ -46,7 +46,7 @@ def _enforce_foreign_keys(connection, _):
 
 @pytest.fixture
 def shop(empty_shop_on):
-    warn_once.cache_clear()
+    misuse.logged_at.clear()
     shop = empty_shop_on("sqlite")
     shop.fill()
     return shop
