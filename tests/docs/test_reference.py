@@ -1,5 +1,6 @@
 """The reference pages match the code."""
 
+import ast
 import datetime as dt
 import importlib
 import inspect
@@ -45,6 +46,26 @@ def _rows(page: str, columns: int, section: str = "") -> Iterator[list[str]]:
 def _name(cell: str) -> str:
     found = re.match(r"`([^`]+)`", cell)
     return found[1] if found else ""
+
+
+def _warning_codes() -> Iterator[str]:
+    """Yield the codes that the source passes to a ``MisuseLog``. Each must be a literal."""
+    root = _REFERENCE.parent.parent
+    for path in (*(root / "pragmatic_ddd").rglob("*.py"), *(root / "adapters").rglob("*.py")):
+        if "misuse" not in (text := path.read_text(encoding="utf-8")):
+            continue
+        for node in ast.walk(ast.parse(text)):
+            if (
+                isinstance(node, ast.Call)
+                and isinstance(node.func, ast.Attribute)
+                and node.func.attr in ("always", "once", "has_logged")
+                and "misuse" in ast.unparse(node.func.value)
+            ):
+                yield ast.literal_eval(node.args[0])
+
+
+def test_every_warning_code_is_listed_once_in_alphabetical_order() -> None:
+    assert [_name(row[0]) for row in _rows("warnings.md", 3)] == sorted(set(_warning_codes()))
 
 
 def test_core_exceptions_are_listed_with_base_and_retryability() -> None:
