@@ -40,7 +40,7 @@ def error_of(engine, *statements):
 
 def modules_that_reported(caplog):
     return [
-        record.module
+        record.name.rpartition(".")[2]
         for record in caplog.records
         if record.levelno == logging.ERROR and "no_such_function" in record.getMessage()
     ]
