@@ -9,7 +9,7 @@
     a refused commit, an early commit           dead letter    yes
     RetryLater(counted=True)                    retry policy   yes
     any other exception                         retry policy   yes
-    any exception after the shutdown            retry          no
+    any exception after the shutdown's wait     retry          no
     no turn in the rate limit, a skip           none           no
 
 The first line and an early commit apply to a whole batch. After any other failure, a batch is split
@@ -50,19 +50,19 @@ class FailurePolicy:
     Attributes:
         retry: The handler's retry policy.
         delay: Returns a policy's delay after a number of failures.
-        stopped: Set once the shutdown no longer waits for handlers.
+        wait_ended: Set once the shutdown no longer waits for handlers.
     """
 
     retry: Retry
     delay: Delay
-    stopped: threading.Event
+    wait_ended: threading.Event
 
     def is_outage_or_shutdown(self, error: Exception) -> bool:
         """Return whether the error says nothing about the event or the handler."""
         cause = error.__cause__ if isinstance(error, BroadcastSendError) else error
         if isinstance(cause, InboxUnavailableError | BrokerUnavailableError | ClaimLostError):
             return True
-        return self.stopped.is_set()  # its loop or its clients may have been closed
+        return self.wait_ended.is_set()  # its loop or its clients may have been closed
 
     def waiting(self, delivery: ClaimedDelivery) -> DeliveryResult:
         """Return the result of a failure that uses no attempt."""

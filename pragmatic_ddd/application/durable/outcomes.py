@@ -46,7 +46,7 @@ class Outcome:
         to_split: A failed batch, whose halves are attempted next.
         pause: The next probe, if the subscriber is to be paused.
         is_throttled: Whether the rate limit allows no more calls during this claim.
-        restored_ends: The result of ``count_as_interrupted``, if the call was not interrupted.
+        previous_interrupted_ends: Undoes ``count_as_interrupted``, if the call was not interrupted.
     """
 
     finished: Sequence[Item] = ()
@@ -56,11 +56,11 @@ class Outcome:
     to_split: Sequence[Item] = ()
     pause: DeliveryResult | None = None
     is_throttled: bool = False
-    restored_ends: Mapping[ClaimedQueue, int] = attrs.field(factory=dict)
+    previous_interrupted_ends: Mapping[ClaimedQueue, int] = attrs.field(factory=dict)
 
     def apply_to_queues(self) -> None:
         """Note the progress, which the scheduler stores when it releases the queues."""
-        for queue, end in self.restored_ends.items():
+        for queue, end in self.previous_interrupted_ends.items():
             queue.interrupted_end = end
         for item in self.finished:
             item.queue.finished += 1

@@ -117,7 +117,7 @@ class DeliveryProcessor:
         supervisor: Runs and ends the calls.
         tracebacks: The tracebacks that need not be logged again.
         isolation: Keeps the events that may crash the process apart.
-        stopped: Set once the shutdown no longer waits, although a handler may still run.
+        wait_ended: Set while a shutdown or an exit no longer waits for running handlers.
     """
 
     store: IDeliveryStore
@@ -130,7 +130,7 @@ class DeliveryProcessor:
     outages: HandlerOutages = attrs.field(factory=HandlerOutages, init=False)
     supervisor: CallSupervisor = attrs.field(factory=CallSupervisor, init=False)
     tracebacks: LoggedTracebacks = attrs.field(factory=LoggedTracebacks, init=False)
-    stopped: threading.Event = attrs.field(factory=threading.Event, init=False)
+    wait_ended: threading.Event = attrs.field(factory=threading.Event, init=False)
     _throttles: dict[str, Throttle] = attrs.field(factory=dict, init=False)
     isolation: Isolation = attrs.field(init=False)
     completions: SharedCompletions = attrs.field(init=False)
@@ -169,7 +169,7 @@ class DeliveryProcessor:
         throttle = self.throttle_of(subscriber)
         if throttle is not None:
             batch = batch[: throttle.split_size]
-        policy = FailurePolicy(handler.retry, self.delay, self.stopped)
+        policy = FailurePolicy(handler.retry, self.delay, self.wait_ended)
         attempt = _Attempt(self, subscriber, handler, policy, throttle, replace_worker)
         if is_poison(first.delivery):
             attempt.reject_poison(first)
@@ -263,12 +263,14 @@ class _Attempt:
         else:
             outcome = self._after_return(call, list(events), is_marked=result)
         if not was_interrupted:
-            outcome = attrs.evolve(outcome, restored_ends=earlier_ends)
+            outcome = attrs.evolve(outcome, previous_interrupted_ends=earlier_ends)
         self._apply(outcome)
 
         if isinstance(result, Exception):
             self._track_outage(call, result, outcome, started_at)
             self._release_frames(result)
+        elif self.has_called and next(iter(events)) in (*outcome.finished, *outcome.unmarked):
+            self._log_call(list(events), "succeeded")
         if outcome.to_split:
             self._run_halves(outcome.to_split)
 
@@ -279,7 +281,7 @@ class _Attempt:
         try:
             is_held = self.subscriber.workers.blocking(lambda: store.mark_started(item.delivery))
         except OutboxStoreError as error:
-            failure = self._waiting(item, error)
+            failure = self._uncounted_failure(item, error)
             self._apply(Outcome(failures=[failure]))
             # The retries after an outage fail here, before the handler can.
             self.processor.outages.record(self.handler, self.began_at, failure.result.retry_in)
@@ -295,7 +297,7 @@ class _Attempt:
             try:
                 self.subscriber.workers.blocking(lambda: store.unmark_started(item.delivery))
             except OutboxStoreError as error:
-                self._apply(Outcome(failures=[self._waiting(item, error)]))
+                self._apply(Outcome(failures=[self._uncounted_failure(item, error)]))
 
     def run_in_isolation(self, item: Item) -> None:
         """Run an event that may crash the process, unless another such event is running."""
@@ -307,7 +309,7 @@ class _Attempt:
             "this event was running when its process crashed. Such events run one at a time, and "
             "it waits for another"
         )
-        self._apply(Outcome(failures=[self._waiting(item, busy)]))
+        self._apply(Outcome(failures=[self._uncounted_failure(item, busy)]))
 
     def reject_poison(self, item: Item) -> None:
         """Dead-letter an event that has crashed the process in every isolated call."""
@@ -344,7 +346,7 @@ class _Attempt:
 
     def _after_decoding_error(self, item: Item, error: Exception) -> Outcome:
         if isinstance(error, UnknownEventTypeError):
-            return Outcome(failures=[self._waiting(item, error)])
+            return Outcome(failures=[self._uncounted_failure(item, error)])
         if is_invalid_event(error):
             return Outcome(failures=[self._failure(item, error, DEAD_LETTER)])
         # A custom serializer may need another service, as a handler does.
@@ -368,7 +370,7 @@ class _Attempt:
         try:
             # A suspect's worker holds a lock, so it must not be abandoned with its handler.
             if self.handler.timeout or next(iter(events)).delivery.is_suspect:
-                return supervisor.run_beside_worker(call, function, queues, self.subscriber)
+                return supervisor.run_in_separate_worker(call, function, queues, self.subscriber)
             return supervisor.run_in_worker(call, function, queues, self.replace_worker)
         except WorkerReplaced as replaced:
             self._release_frames(replaced)
@@ -411,7 +413,10 @@ class _Attempt:
         return bool(is_marked)
 
     def _was_interrupted(self, call: HandlerCall, result: bool | Exception) -> bool:  # noqa: FBT001
-        """Return whether a call has neither succeeded nor failed by itself, as a timeout does."""
+        """Return whether a call has neither succeeded nor failed by itself.
+
+        A timeout is the call's own failure, unless the shutdown has stopped waiting.
+        """
         if isinstance(result, _NoTurnError):
             return False
         if not isinstance(result, Exception):
@@ -429,12 +434,7 @@ class _Attempt:
         # returned. Its work may be unfinished, so the delivery must not become DONE.
         if not is_marked and call.interruption is not None:
             return Outcome()
-        outcome = self._finish(batch, is_marked=is_marked)
-        # A lost claim is logged as a failure.
-        failed_queues = {failure.item.queue for failure in outcome.failures}
-        if self.has_called and batch[0].queue not in failed_queues:
-            self._log_call(batch, "succeeded")
-        return outcome
+        return self._finish(batch, is_marked=is_marked)
 
     def _finish(self, batch: Sequence[Item], *, is_marked: bool) -> Outcome:
         """Mark deliveries before their successors start, so that a crash cannot reorder them."""
@@ -482,7 +482,7 @@ class _Attempt:
             if item.delivery in done:
                 finished.append(item)
             else:
-                failures[item.queue] = self._waiting(item, error)
+                failures[item.queue] = self._uncounted_failure(item, error)
         return Outcome(finished=finished, failures=list(failures.values()))
 
     def _after_error(self, call: HandlerCall, events: _Events, error: Exception) -> Outcome:
@@ -509,7 +509,7 @@ class _Attempt:
         if is_committed_early is None and len(batch) > 1:
             # Not split, because the halves' results would not have this call's marks.
             firsts = first_of_each_queue(batch)
-            return Outcome(failures=[self._waiting(item, error, call) for item in firsts])
+            return Outcome(failures=[self._uncounted_failure(item, error, call) for item in firsts])
         return self._classify(batch, error, call)
 
     def _after_timeout(self, call: HandlerCall, size: int, error: Exception) -> Exception:
@@ -535,7 +535,7 @@ class _Attempt:
         """Return whether a failed call's marks are stored, or ``None`` to let the release check."""
         if not call.open_marks:
             return False
-        if isinstance(error, InboxUnavailableError) or self.processor.stopped.is_set():
+        if isinstance(error, InboxUnavailableError) or self.processor.wait_ended.is_set():
             return None
         marked = [mark.delivery for mark in call.open_marks]
         check = functools.partial(self.processor.store.is_any_done, marked)
@@ -553,7 +553,9 @@ class _Attempt:
         firsts = first_of_each_queue(batch)
         if not isinstance(error, RetryLater):
             if self.policy.is_outage_or_shutdown(error):
-                return Outcome(failures=[self._waiting(item, error, call) for item in firsts])
+                return Outcome(
+                    failures=[self._uncounted_failure(item, error, call) for item in firsts]
+                )
             if self.handler.retry.pauses(error):
                 failures = [
                     self._failure(item, error, self.policy.during_pause(item.delivery), call)
@@ -566,7 +568,9 @@ class _Attempt:
         result = self.policy.own_failure(batch[0].delivery, error)
         return Outcome(failures=[self._failure(batch[0], error, result, call)])
 
-    def _waiting(self, item: Item, error: Exception, call: HandlerCall | None = None) -> Failure:
+    def _uncounted_failure(
+        self, item: Item, error: Exception, call: HandlerCall | None = None
+    ) -> Failure:
         return self._failure(item, error, self.policy.waiting(item.delivery), call)
 
     def _failure(
@@ -604,6 +608,8 @@ class _Attempt:
         for failure in outcome.failures:
             self._report(failure)
             self.processor.on_failure(failure.item, failure.error)
+        for failure in outcome.failures:  # only now, because a batch's failures share their error
+            self._release_frames(failure.error)
 
     def _report(self, failure: Failure) -> None:
         name = self.subscriber.name
@@ -639,7 +645,7 @@ class _Attempt:
                 self.run(half)
 
     def _is_still_wanted(self, batch: Sequence[Item]) -> bool:
-        if self.processor.stopped.is_set():
+        if self.processor.wait_ended.is_set():
             return False
         if time.monotonic() - self.began_at < _RECHECK_SECONDS:
             return True

@@ -223,7 +223,7 @@ class DeliveryScheduler:
         }
 
     def is_busy(self) -> bool:
-        """Return whether it holds a queue, and then hurry the release. It sends no statement."""
+        """Return whether it holds a queue, and if so wake the thread. It sends no statement."""
         if has_claims := self._has_claims():
             self._wake_up.notify()
         return has_claims
@@ -270,14 +270,14 @@ class DeliveryScheduler:
             self._thread.join(self._shutdown.timeout_seconds + 2 * _RELEASE_SECONDS)
 
     def _finish_calls_before_exit(self) -> None:
-        """Wait for the running calls while they can still use thread pools; see ``shutdown``."""
+        """Wait for the running calls while they can still use thread pools; see shutdown.py."""
         if not self.is_alive or self._is_stopping:
             return
         try:
             self._shutdown.wait_before_exit(self._wake_up.notify, lambda: bool(self.running()))
         finally:
             # A call that is still running will find the pools closed. That must use no attempt.
-            self._processor.stopped.set()
+            self._processor.wait_ended.set()
 
     @property
     def _is_stopping(self) -> bool:
@@ -351,9 +351,9 @@ class DeliveryScheduler:
                 time.sleep(_BUSY_TICK_SECONDS)  # wake-ups must not turn the backoff into a spin
             self._wake_up.sleep(wait)
         self._release_remaining()
-        # A call that is still running now has outlasted the shutdown timeout. If it fails or times
-        # out from here on, that uses no attempt, and ``late_calls`` stores its result.
-        self._processor.stopped.set()
+        # A call that is still running has outlasted the shutdown timeout and that release. If it
+        # fails or times out from here on, that uses no attempt, and ``late_calls`` stores that.
+        self._processor.wait_ended.set()
         self.loop_watch.stop()
         self.late_calls.start()
         self._processor.completions.close()
@@ -377,7 +377,7 @@ class DeliveryScheduler:
             self._release()
             if self._shutdown.may_resume() and not self.running():
                 self._shutdown.resume()
-                self._processor.stopped.clear()
+                self._processor.wait_ended.clear()
             if self._shutdown.state is not State.RUNNING:
                 self._record_shutdown()
             if not self._is_stopping:

@@ -81,7 +81,7 @@ class CallSupervisor:
             if call.is_abandoned:
                 raise WorkerReplaced
 
-    def run_beside_worker(
+    def run_in_separate_worker(
         self,
         call: HandlerCall,
         function: Callable[[], bool],

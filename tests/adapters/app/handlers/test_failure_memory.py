@@ -115,6 +115,13 @@ def test_after_a_thread_has_timed_out(app, database, documents, time_out, then):
     assert_freed(app, database, documents)
 
 
+def test_after_a_decoding_error(app, database, documents, monkeypatch):
+    app.subscriber("upload", event_type=Step, retry=LATER)(lambda _: None)
+    serializer = type(app._messaging.serializer)
+    monkeypatch.setattr(serializer, "deserialize", lambda *_, **__: fail(documents))
+    assert_freed(app, database, documents)
+
+
 def test_after_a_task_has_timed_out(app, database, documents, time_out):
     @app.subscriber("upload", retry=LATER, timeout=HOUR)
     async def upload(event: Step):
