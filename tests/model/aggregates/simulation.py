@@ -60,12 +60,12 @@ class Simulation:
         self.order_id = f"{engine.driver}-{seed}"
         self.random = random.Random(seed)
         self.texts = (f"{self.order_id}-{number:05}" for number in itertools.count())
-        self.app = Application(
+        self.app = Application.service(
+            "shop",
             engine,
             metadata=Base.metadata,
             events=[OrderChanged],
             routers=[self._router()],
-            durable=True,
         )
         executor = AsyncCommandExecutor if self.is_async else CommandExecutor
         self.commands = executor(self.app.unit_of_work)

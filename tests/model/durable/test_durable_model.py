@@ -7,6 +7,7 @@ import os
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from tests.databases import EVERY_DATABASE, own_database
 from tests.model.durable.database import Database
 from tests.model.durable.simulation import Simulation
@@ -21,7 +22,13 @@ _RUNS = int(os.environ.get("RUNS") or _LONG_RUNS)
 
 
 @pytest.fixture
-def simulate(database_name, tmp_path, caplog, monkeypatch):
+def is_prepared():
+    """A service leaves a SQLite engine as it is: without WAL, and with the driver's own BEGIN."""
+    return False
+
+
+@pytest.fixture
+def simulate(database_name, is_prepared, tmp_path, caplog, monkeypatch):
     # Takeovers log warnings, which would bury the steps in the report of a failure.
     caplog.set_level(logging.ERROR)
 
@@ -38,6 +45,8 @@ def simulate(database_name, tmp_path, caplog, monkeypatch):
     with contextlib.ExitStack() as stack:
         engine = sa.create_engine(stack.enter_context(own_database(database_name, tmp_path)))
         stack.callback(engine.dispose)
+        if is_prepared:
+            make_sqlite_safe(engine)
         processes = [stack.enter_context(contextlib.closing(Process(engine))) for _ in range(2)]
         switch_off_shortcuts(monkeypatch)
         processes += [stack.enter_context(contextlib.closing(Process(engine))) for _ in range(2)]
@@ -57,6 +66,11 @@ def simulate(database_name, tmp_path, caplog, monkeypatch):
 def test_deliveries_and_timers_match_the_model(simulate, seeds):
     for seed in seeds:
         simulate(seed)
+
+
+@pytest.mark.parametrize(("database_name", "is_prepared"), [("sqlite", True)])
+def test_deliveries_and_timers_match_the_model_on_a_prepared_sqlite_engine(simulate):
+    simulate(8)
 
 
 @pytest.mark.slow

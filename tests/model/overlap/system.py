@@ -114,11 +114,11 @@ class Process:
             self.metadata,
             sa.Column("id", sa.Integer, primary_key=True, autoincrement=False),
         )
-        self.app = Application(
+        self.app = Application.service(
+            "shop",
             engine,
             metadata=self.metadata,
             events=[Changed],
-            durable=True,
             archive=setup.is_read_model,
             settings={"durable.lease": LEASE},
             tracing=False,
