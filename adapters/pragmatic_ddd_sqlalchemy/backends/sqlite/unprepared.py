@@ -1,19 +1,21 @@
 """Transactions on a SQLite engine that keeps its application's locking and journal mode.
 
 Python's driver sends BEGIN just before a transaction's first INSERT, UPDATE, DELETE or REPLACE, so
-a transaction that has only read holds no lock. That leaves three gaps, which this module closes:
+a transaction that has only read holds no lock. That leaves four gaps, which this module closes:
 
 - The driver sends no BEGIN before a SAVEPOINT, or before a write that starts with WITH. Such a
   change would be committed without its events.
 - The library's transactions read and then write, and SQLite has no FOR UPDATE. They take the write
   lock first.
 - Without WAL, a reader can make a COMMIT time out, which leaves the transaction open.
+- Without WAL, a query whose task is cancelled would keep its read lock, and block every COMMIT.
 """
 
 import contextlib
 import re
 import sqlite3
 import time
+import traceback
 import weakref
 from collections.abc import Iterator
 from typing import cast
@@ -52,6 +54,8 @@ def mark_unprepared(engine: sa.Engine) -> None:
     vars(engine.dialect)[_UNPREPARED] = True
     sa.event.listen(engine, "before_cursor_execute", _begin_if_missed)
     sa.event.listen(engine, "reset", _end_failed_commit)
+    if engine.dialect.is_async:
+        sa.event.listen(engine, "handle_error", _close_cancelled_cursor)
 
 
 def mark_prepared(engine: sa.Engine) -> None:
@@ -147,6 +151,21 @@ def _end_failed_commit(
     """
     if state.transaction_was_reset and state.asyncio_safe:
         connection.rollback()
+
+
+def _close_cancelled_cursor(context: sa.engine.ExceptionContext) -> None:
+    """Close the cursor of a task that is cancelled between executing a query and fetching its rows.
+
+    SQLAlchemy only closes the connection. SQLite keeps that connection's read lock until its last
+    cursor is gone, and the exception refers to this one until the garbage collector runs.
+    """
+    error = context.original_exception
+    if isinstance(error, Exception) or context.execution_context is None:
+        return
+    # In SQLAlchemy 2.0, the driver's cursor is only a local variable of a call that has ended.
+    traceback.clear_frames(error.__traceback__)
+    with contextlib.suppress(sqlite3.Error, ValueError):  # the connection is closed
+        context.execution_context.cursor.close()
 
 
 def _driver(connection: sa.Connection) -> sqlite3.Connection:
