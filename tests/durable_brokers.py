@@ -45,11 +45,18 @@ class Service:
     name: str = attrs.field(factory=lambda: f"app-durable-{secrets.token_hex(6)}")
 
     def application(
-        self, *, durable: bool, has_delay: bool = False, settings=None, events=(Counted,), sagas=()
+        self,
+        *,
+        durable: bool = True,
+        has_delay: bool = False,
+        settings=None,
+        events=(Counted,),
+        sagas=(),
     ) -> Application[sa.Engine]:
         over, metadata = broker(self.over), sa.MetaData()
         delay = _DELAYS.get(self.over, {f"{self.over.replace('_', '-')}.delay": "10s"})
-        app = Application(
+        app = Application.service(
+            "shop",
             sa.create_engine(f"sqlite:///{self.folder}/shop.db", poolclass=sa.NullPool),
             metadata=metadata,
             events=events,
@@ -107,7 +114,7 @@ class DurableBrokerTests:
         self, tmp_path, monkeypatch
     ) -> None:
         service = Service(self.over, tmp_path)
-        app = service.application(durable=True)
+        app = service.application()
         handled: list[Counted] = []
         app.subscriber("journal", event_type=Counted, batch_size=50)(handled.extend)
         events = [Counted(aggregate_id=f"a{number % 4}", number=number) for number in range(24)]
@@ -143,7 +150,7 @@ class DurableBrokerTests:
 
     def test_a_job_runs_and_a_group_that_could_miss_it_is_reported(self, tmp_path, caplog) -> None:
         service = Service(self.over, tmp_path)
-        app = service.application(durable=True, events=[Count])
+        app = service.application(events=[Count])
         at_end = service.application(
             durable=True, events=[Count], settings=_START_AT_THE_END.get(self.over)
         )
@@ -178,7 +185,7 @@ class DurableBrokerTests:
     @pytest.mark.slow
     def test_a_scheduled_event_starts_a_saga_that_times_out(self, tmp_path) -> None:
         service, seen = Service(self.over, tmp_path), []
-        app = service.application(durable=True, events=EVENTS, sagas=[Trip])
+        app = service.application(events=EVENTS, sagas=[Trip])
         Trip.__table__.create(app.engine)
         app.subscriber("journal", event_type=Echo | TimedOut)(seen.append)
         with service.with_topics(app):
@@ -205,7 +212,7 @@ class DurableBrokerTests:
         assert before.exitcode == 0
         if (tmp_path / "too-slow").exists():
             pytest.skip("the copy was due before the first process had stopped")
-        app, handled = service.application(durable=True, has_delay=True), set()
+        app, handled = service.application(has_delay=True), set()
         app.subscriber("late", event_type=Counted, delay=dt.timedelta(seconds=10))(
             lambda one: handled.add(("late", one.number))
         )

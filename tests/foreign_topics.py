@@ -55,7 +55,8 @@ class ForeignTopicTests:
     def application(self, tmp_path, topic):
         def create(settings=None, **options):
             over, metadata = broker(self.over), sa.MetaData()
-            app = Application(
+            app = Application.service(
+                "shop",
                 sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool),
                 metadata=metadata,
                 broker=over.url,
@@ -176,7 +177,7 @@ class JavaTopicTests(ForeignTopicTests):
             names={"image_url": "imageURL"},
         )
         formats = {topic: java, f"{topic}-stock": JavaBroadcastFormat(StockChanged)}
-        app = application(events=[Paid, Shipped, StockChanged], formats=formats, durable=True)
+        app = application(events=[Paid, Shipped, StockChanged], formats=formats)
         paid, stock = [], []
         app.subscriber("stock", event_type=StockChanged, topic=f"{topic}-stock")(stock.append)
 

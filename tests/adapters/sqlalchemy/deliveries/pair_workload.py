@@ -189,12 +189,12 @@ class Workload:
             "durable.shutdown-timeout": "2m",
         }
         tenants = itertools.cycle(["large", "large", "small"])
-        app = Application(
+        app = Application.service(
+            "shop",
             engine,
             metadata=Base.metadata,
             events=[MeterRead],
             settings=settings,
-            durable=True,
             headers=lambda: {"tenant": next(tenants)},
         )
         for subscriber in self.subscribers:

@@ -17,7 +17,6 @@ from pragmatic_ddd.application.durable import rate_limiter
 from pragmatic_ddd.application.inbox import Wait
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import RateLimit, Retry, Router
-from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from tests.adapters.sqlalchemy.deliveries.pair_workload import (
     METERS,
     READINGS_PER_METER,
@@ -32,7 +31,7 @@ from tests.adapters.sqlalchemy.deliveries.pair_workload import (
     planned_faults,
 )
 from tests.adapters.sqlalchemy.durable.service import HOUR, MILLISECOND, rows
-from tests.databases import own_database
+from tests.databases import own_database, start_in_wal_mode
 
 DEPENDENCY = "dependency"
 APPLICATIONS = 3
@@ -121,7 +120,9 @@ def runs():
 @pytest.fixture
 def database(request, tmp_path):
     with own_database(request.param, tmp_path) as url:
-        engine = make_sqlite_safe(sa.create_engine(url))
+        engine = sa.create_engine(url)
+        # Without WAL, two busy workers and the polling of this test take several times as long.
+        start_in_wal_mode(engine)
         yield engine
         engine.dispose()
 

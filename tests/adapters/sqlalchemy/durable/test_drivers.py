@@ -19,7 +19,7 @@ from pragmatic_ddd_app import Application, Job, Retry, Router, Versioned, enqueu
 from tests.adapters.sqlalchemy.deliveries.pair_workload import OutageError, RejectedError
 from tests.adapters.sqlalchemy.deliveries.test_option_pairs import DEPENDENCY, OPTIONS
 from tests.adapters.sqlalchemy.durable.service import HOUR, MILLISECOND, rows
-from tests.databases import own_database, start_in_wal_mode
+from tests.databases import own_database
 
 # By database, each driver's URL scheme and module.
 DRIVERS = {
@@ -137,14 +137,14 @@ def new_application(engine):
     project = new_handler("view", Counted, is_async=is_async, model=ViewRow)
     router.read_model("view", tables=[ViewRow])(project)
     tenants = itertools.cycle(["large", "small"])
-    return Application(
+    return Application.service(
+        "shop",
         engine,
         metadata=Base.metadata,
         events=[Counted, Reminded, AuditDue, Audited],
         routers=[router],
         sagas=[Audit],
         settings=SETTINGS,
-        durable=True,
         archive=True,
         headers=lambda: {"tenant": next(tenants)},
     )
@@ -242,7 +242,6 @@ def observer(database_name, scheme, tmp_path):
     pytest.importorskip(DRIVERS[database_name][scheme])
     with own_database(database_name, tmp_path) as url:
         engine = sa.create_engine(url)
-        start_in_wal_mode(engine)
         yield engine
         engine.dispose()
 
