@@ -9,7 +9,7 @@ from sqlalchemy import orm
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests.databases import own_database, start_in_wal_mode
+from tests.databases import own_database
 
 FAST_RETRIES = {"outbox.backoff-base": "10ms", "outbox.poll-interval": "50ms"}
 ASYNC_DRIVERS = [
@@ -60,9 +60,16 @@ class Parcel(Base):
     cents: orm.Mapped[int]
 
 
+_ARGUMENTS = {"metadata": Base.metadata, "events": [Paid, Shipped], "settings": FAST_RETRIES}
+
+
 def an_app(engine, **arguments):
-    defaults = {"metadata": Base.metadata, "events": [Paid, Shipped], "settings": FAST_RETRIES}
-    return Application(engine, **(defaults | arguments))
+    return Application.service("shop", engine, **(_ARGUMENTS | arguments))
+
+
+def plain_app(engine, **arguments):
+    """Like ``an_app``, with the plain constructor's defaults, so no subscriber is durable."""
+    return Application(engine, **(_ARGUMENTS | arguments))
 
 
 @contextlib.contextmanager
@@ -72,7 +79,6 @@ def database(driver, folder):
     with own_database(backend, folder) as url:
         engine = sa.create_engine(url)
         an_app(sa.create_engine("sqlite://"), detect_gaps=[Order])  # adds the tables
-        start_in_wal_mode(engine)
         Base.metadata.create_all(engine)
         try:
             yield engine

@@ -40,6 +40,7 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
+    plain_app,
 )
 from tests.script import child_environment
 from tests.tcp_gate import TcpGate
@@ -89,7 +90,7 @@ def test_a_commit_is_published_without_waiting_for_a_poll(engine):
 
 @pytest.mark.parametrize("inbox", [True, "watermark"])
 def test_an_inbox_handler_takes_effect_once_despite_a_failure_and_a_duplicate(engine, inbox):
-    app, calls = an_app(engine, detect_gaps=[Order]), []
+    app, calls = plain_app(engine, detect_gaps=[Order]), []
 
     @app.subscriber("packing", inbox=inbox)
     def pack(event: Paid, session: orm.Session):
@@ -110,7 +111,7 @@ def test_an_inbox_handler_takes_effect_once_despite_a_failure_and_a_duplicate(en
 
 
 def test_a_handler_that_asks_for_a_unit_of_work_can_raise_further_events(engine):
-    app, seen = an_app(engine), []
+    app, seen = plain_app(engine), []
 
     @app.subscriber("shipping", inbox=True)
     def ship(event: "Paid", work: "IUnitOfWork"):
@@ -207,7 +208,7 @@ def test_ports_are_replaced_by_arguments(tmp_path):
         managers.append(InMemoryEventManager(serializer))
         return managers[-1]
 
-    app = an_app(engine, metadata=metadata, store=store, metrics=metrics, event_manager=manager)
+    app = plain_app(engine, metadata=metadata, store=store, metrics=metrics, event_manager=manager)
     metadata.create_all(engine)
     Order.__table__.create(engine)
     with app:
@@ -244,7 +245,7 @@ def test_an_event_too_large_for_the_broker_is_rejected_before_the_commit(engine)
     [("outbox_message", False), ("inbox_message", True), ("inbox_watermark", "watermark")],
 )
 def test_a_missing_table_stops_the_start(engine, table, inbox):
-    app = an_app(engine)
+    app = plain_app(engine)
     app.subscriber("packing", event_type=Paid, inbox=inbox)(lambda *_: None)
     with engine.begin() as connection:
         connection.exec_driver_sql(f"DROP TABLE {table}")
@@ -309,7 +310,7 @@ def test_the_relay_command_takes_an_application(engine, tmp_path):
 
 def test_a_failed_start_can_be_repeated_with_an_event_manager_instance(engine):
     manager = InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped)))
-    app = an_app(engine, event_manager=manager)
+    app = plain_app(engine, event_manager=manager)
     seen = recording(app)
     app.store.table.drop(engine)
     with pytest.raises(OutboxSchemaError):
@@ -335,7 +336,7 @@ def test_a_nested_block_leaves_the_application_running(engine):
 
 
 def test_a_subscriber_that_exits_does_not_stop_the_subscribers_loop(engine):
-    app, calls = an_app(engine), []
+    app, calls = plain_app(engine), []
 
     @app.subscriber("record")
     async def record(event: Paid):
@@ -364,7 +365,7 @@ def test_a_topic_without_a_broker_fails_the_start_or_warns_if_there_are_subscrib
 def test_the_start_warns_of_arguments_that_a_custom_event_manager_ignores(
     engine, caplog, arguments
 ):
-    with an_app(engine, event_manager=InMemoryEventManager, **arguments):
+    with plain_app(engine, event_manager=InMemoryEventManager, **arguments):
         assert ("topic and group have no effect" in caplog.text) == bool(arguments)
 
 
@@ -379,7 +380,7 @@ def test_the_start_fails_if_the_database_never_responds():
 
 
 def test_a_failed_subscriber_is_logged_with_its_traceback(engine, caplog):
-    app, failures = an_app(engine), [KeyError("k")]
+    app, failures = plain_app(engine), [KeyError("k")]
 
     @app.subscriber("packing")
     def pack(event: Paid):

@@ -26,6 +26,7 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
+    plain_app,
 )
 from tests.tcp_gate import TcpGate
 from tests.waiting import eventually
@@ -63,7 +64,12 @@ async def idle(app):
 
 @pytest.mark.parametrize("driver", ASYNC_DRIVERS)
 def test_both_inboxes_apply_each_event_once_and_in_order_on_the_loop(engine, observer):
-    app, loops, failures, shipped = an_app(engine, detect_gaps=[Order]), set(), [TimeoutError], []
+    app, loops, failures, shipped = (
+        plain_app(engine, detect_gaps=[Order]),
+        set(),
+        [TimeoutError],
+        [],
+    )
 
     async def is_wanted(event):
         loops.add(asyncio.get_running_loop())
@@ -215,7 +221,7 @@ def test_the_unit_of_work_raises_the_errors_of_the_sync_one(engine):
 
 
 def test_the_relay_works_while_the_application_loop_is_blocked(engine):
-    app, seen = an_app(engine), []
+    app, seen = plain_app(engine), []
     app.subscriber("record", event_type=Paid)(seen.append)
 
     async def main():
@@ -231,7 +237,7 @@ def test_the_relay_works_while_the_application_loop_is_blocked(engine):
 
 
 def test_the_shutdown_lets_a_running_subscriber_finish_and_the_next_loop_starts_again(engine):
-    app, finished = an_app(engine), []
+    app, finished = plain_app(engine), []
 
     @app.subscriber("slow", inbox=True)
     async def slow(event: Paid, session: AsyncSession):
@@ -305,7 +311,7 @@ def test_an_unreachable_database_is_an_outbox_store_error(driver, observer):
 
 
 def test_purge_inbox_deletes_all_old_rows_with_either_engine(engine, observer):
-    app, table = an_app(engine), Order.metadata.tables["inbox_message"]
+    app, table = plain_app(engine), Order.metadata.tables["inbox_message"]
 
     def fill():
         with observer.begin() as connection:
@@ -319,8 +325,8 @@ def test_purge_inbox_deletes_all_old_rows_with_either_engine(engine, observer):
     fill()
     assert asyncio.run(main()) == 1001
     fill()
-    assert an_app(observer).purge_inbox(older_than=dt.timedelta(days=36_500)) == 0
-    assert an_app(observer).purge_inbox(older_than=dt.timedelta(days=1)) == 1001
+    assert plain_app(observer).purge_inbox(older_than=dt.timedelta(days=36_500)) == 0
+    assert plain_app(observer).purge_inbox(older_than=dt.timedelta(days=1)) == 1001
 
 
 @pytest.mark.parametrize("driver", ASYNC_DRIVERS[1:2])
@@ -353,7 +359,7 @@ def test_idle_connections_that_went_silent_block_neither_relay_nor_shutdown(driv
 
 
 def test_the_lifespan_shuts_down_completely_in_a_cancelled_anyio_scope(engine):
-    app, finished = an_app(engine), []
+    app, finished = plain_app(engine), []
 
     @app.subscriber("slow")
     async def slow(event: Paid):

@@ -22,7 +22,16 @@ from pragmatic_ddd.ports import DryRunResult, IBroadcastMessenger
 from pragmatic_ddd_app import AsyncUnitOfWork, MessageContext
 from pragmatic_ddd_local import InMemoryBroadcastMessenger, InMemoryInbox
 from pragmatic_ddd_sqlalchemy import Repository
-from tests.adapters.app.shop import Order, Paid, Parcel, Shipped, an_app, column, database
+from tests.adapters.app.shop import (
+    Order,
+    Paid,
+    Parcel,
+    Shipped,
+    an_app,
+    column,
+    database,
+    plain_app,
+)
 
 with_and_without_inbox = pytest.mark.parametrize("inbox", [False, True])
 PAID = Paid(aggregate_id="1", cents=5)
@@ -110,7 +119,7 @@ def test_services_and_the_context_are_injected_and_defaults_are_kept(engine):
 
 @with_and_without_inbox
 def test_a_handler_and_its_services_share_a_transaction_that_a_failure_rolls_back(engine, inbox):
-    app = an_app(engine, container=container_of(Parcels, Orders))
+    app = plain_app(engine, container=container_of(Parcels, Orders))
 
     @app.subscriber("pack", inbox=inbox)
     def pack(
@@ -133,7 +142,7 @@ def test_a_handler_and_its_services_share_a_transaction_that_a_failure_rolls_bac
 
 @with_and_without_inbox
 def test_an_async_handler_gets_its_session_class_and_one_transaction(engine, async_engine, inbox):
-    app = an_app(async_engine, container=container_of(AsyncParcels))
+    app = plain_app(async_engine, container=container_of(AsyncParcels))
 
     @app.subscriber("pack", inbox=inbox)
     async def pack(
@@ -168,7 +177,7 @@ def test_a_service_alone_gives_the_handler_a_transaction(engine):
 
 
 def test_without_an_inbox_a_handler_may_commit_its_unit_of_work(engine):
-    app = an_app(engine)
+    app = plain_app(engine)
 
     @app.subscriber("ship")
     def ship(event: Paid, work: IUnitOfWork):
@@ -182,7 +191,7 @@ def test_without_an_inbox_a_handler_may_commit_its_unit_of_work(engine):
 
 @with_and_without_inbox
 def test_a_handler_gets_its_session_class_with_the_options_of_the_service(engine, inbox):
-    app, seen = an_app(engine, sessions=orm.sessionmaker(engine, info={"own": True})), []
+    app, seen = plain_app(engine, sessions=orm.sessionmaker(engine, info={"own": True})), []
 
     @app.subscriber("ship", inbox=inbox)
     def ship(event: Paid, session: sqlmodel.Session):
@@ -203,7 +212,7 @@ def test_a_session_class_with_its_own_arguments_needs_its_factory(engine, caplog
     def handle(event: Paid, session: TenantSession):
         seen.append(isinstance(session, TenantSession))
 
-    seen, plain, released = [], an_app(engine), an_app(engine)
+    seen, plain, released = [], plain_app(engine), plain_app(engine)
     plain.subscriber("pack")(handle)
     released.subscriber("pack", inbox=True)(handle)
 
@@ -296,7 +305,7 @@ def second_session(event: Paid, work, session: orm.Session): ...
 )
 def test_a_parameter_that_cannot_be_served_is_rejected_at_once(engine, handler, inbox, problem):
     with pytest.raises(SubscriptionError, match=problem):
-        an_app(engine).subscriber("it", inbox=inbox)(handler)
+        plain_app(engine).subscriber("it", inbox=inbox)(handler)
 
 
 def test_depends_as_a_default_gets_a_warning(engine, caplog):
@@ -325,7 +334,7 @@ def test_the_tester_overrides_a_service_inside_a_singleton_for_one_test(engine, 
 
 
 def test_writes_after_the_commit_of_the_unit_of_work_are_committed_too(engine, outbox_tester):
-    app = an_app(engine)
+    app = plain_app(engine)
 
     @app.subscriber("pack")
     def pack(event: Paid, work: IUnitOfWork, session: orm.Session):
@@ -340,7 +349,7 @@ def test_writes_after_the_commit_of_the_unit_of_work_are_committed_too(engine, o
 @pytest.mark.service("postgresql")
 def test_a_swallowed_database_error_fails_a_handler_without_an_inbox(tmp_path, outbox_tester):
     with database("postgresql", tmp_path) as engine:
-        app = an_app(engine)
+        app = plain_app(engine)
 
         @app.subscriber("pack")
         def pack(event: Paid, session: orm.Session):
@@ -417,11 +426,11 @@ def test_flask_sessions_need_middleware_for_the_application_context(engine, inbo
         session.get_one(Order, 1).ship()
 
     with web.app_context():
-        plain = an_app(db.engine, sessions=db.session)
+        plain = plain_app(db.engine, sessions=db.session)
         plain.subscriber("ship", inbox=inbox)(ship)
         with pytest.raises(SubscriptionError, match=r"middleware=.*app_context"), plain:
             pass
-        app = an_app(db.engine, sessions=db.session, middleware=[lambda _: web.app_context()])
+        app = plain_app(db.engine, sessions=db.session, middleware=[lambda _: web.app_context()])
         app.subscriber("ship", inbox=inbox)(ship)
         pay_and_deliver(app)
 
@@ -469,7 +478,7 @@ def test_the_tester_warns_of_an_override_that_no_handler_asks_for(engine, outbox
 def test_a_service_or_the_context_in_place_of_the_inboxs_session_is_reported(engine, caplog):
     def with_context(event: Paid, context: MessageContext): ...
 
-    app = an_app(engine, container=container_of(Parcels))
+    app = plain_app(engine, container=container_of(Parcels))
     with pytest.raises(SubscriptionError, match="move MessageContext after it"):
         app.subscriber("it", inbox=True)(with_context)
     app.subscriber("pack", inbox=True)(pack)

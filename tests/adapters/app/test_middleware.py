@@ -15,7 +15,7 @@ from pragmatic_ddd.application.message_context import current_cause, inherited_h
 from pragmatic_ddd.errors import ConfigurationError, InboxUnavailableError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Router, record_event
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, database
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, database, plain_app
 from tests.adapters.app.test_injection import pay_and_deliver, pay_and_deliver_async
 
 tenant = contextvars.ContextVar("tenant", default="none")
@@ -78,7 +78,7 @@ def test_middleware_surrounds_the_handler_and_its_commit(
             steps.append(tenant.get())
             assert threading.current_thread().name != "subscribers-loop"
 
-    app = an_app(
+    app = plain_app(
         async_engine if is_handler_async else engine,
         routers=[router],
         middleware=[scoped("app", steps, is_async=is_middleware_async)],
@@ -94,7 +94,7 @@ def test_middleware_surrounds_the_handler_and_its_commit(
 
 
 def test_a_timeout_in_middleware_cancels_an_async_handler(engine, async_engine):
-    app = an_app(
+    app = plain_app(
         async_engine, middleware=[lambda it: asyncio.timeout(0.2 if it.attempt == 1 else None)]
     )
 
@@ -198,7 +198,7 @@ def test_a_headers_function_that_replaces_the_correlation_id_gets_one_warning(
     def headers_with(correlation_id):
         return {"correlation-id": correlation_id} if correlation_id else {}
 
-    app = an_app(engine, headers=lambda: headers_with(returned))
+    app = plain_app(engine, headers=lambda: headers_with(returned))
 
     @app.subscriber("ship", inbox=True)
     def ship(event: Paid, session: orm.Session):
@@ -216,7 +216,7 @@ def test_a_headers_function_that_replaces_the_correlation_id_gets_one_warning(
 
 
 def test_an_async_chain_keeps_its_correlation_id_and_counts_dependent_attempts(async_engine):
-    app, seen = an_app(async_engine, settings={"event.local.retry-delay": "10ms"}), []
+    app, seen = plain_app(async_engine, settings={"event.local.retry-delay": "10ms"}), []
 
     @app.subscriber("ship", inbox=True)
     async def ship(event: Paid, session: AsyncSession):

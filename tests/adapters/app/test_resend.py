@@ -43,7 +43,7 @@ class Service:
         table = self.metadata.tables[table_name]
         blanks = {int: 0, str: "", dt.datetime: days_ago(0)}
         values = {
-            "consumer_group": "outbox_message",
+            "consumer_group": "shop",
             "subscriber": "billing",
             "event_type": Paid.event_type,
         } | values

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext, Router
 from tests import servers
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, database
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app, database, plain_app
 from tests.waiting import eventually
 
 _UNUSED_BROKER = {"broker": "redis://127.0.0.1:1", "topic": "shop", "group": "billing"}
@@ -88,8 +88,8 @@ def name():
 def test_a_subscriber_consumes_another_topic_and_sees_its_attempts(engine, name, caplog):
     caplog.set_level(logging.INFO)
     broker, theirs, seen = servers.redis_url(), f"{name}-payments", []
-    publisher = an_app(engine, broker=broker, topic=theirs, roles="write")
-    consumer = an_app(
+    publisher = plain_app(engine, broker=broker, topic=theirs, roles="write")
+    consumer = plain_app(
         sa.create_engine(engine.url, poolclass=sa.NullPool),
         broker=broker,
         topic=name,

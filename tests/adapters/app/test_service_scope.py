@@ -2,6 +2,7 @@
 
 import functools
 import gc
+import itertools
 import weakref
 
 import attrs
@@ -52,6 +53,7 @@ def app(tmp_path, container):
 def in_handler(app, outbox_tester):
     """Return a function that calls an action with a handler's container and session."""
     actions = []
+    order_ids = itertools.count()  # a failed event blocks the later ones of its order
 
     @app.subscriber("mediate")
     def mediate(event: Paid, session: orm.Session, mediator: Mediator):
@@ -61,7 +63,7 @@ def in_handler(app, outbox_tester):
 
     def run(action):
         actions.append(action)
-        outbox.deliver(Paid(aggregate_id="1", cents=5))
+        outbox.deliver(Paid(aggregate_id=next(order_ids), cents=5))
         assert not actions
 
     return run

@@ -53,6 +53,7 @@ from tests.adapters.app.shop import (
     an_app,
     column,
     database,
+    plain_app,
 )
 from tests.databases import EVERY_DATABASE
 
@@ -191,7 +192,7 @@ def test_a_cancelled_command_stores_nothing_and_releases_its_connection(
 @pytest.mark.parametrize("driver", EVERY_DATABASE)
 @pytest.mark.parametrize("kind", [orm.Session, SqlAlchemyUnitOfWork])
 def test_commands_join_a_handler_and_only_failed_ones_are_rolled_back(observer, kind):
-    app, results = an_app(observer), []
+    app, results = plain_app(observer), []
 
     @app.subscriber("joining", inbox=True, condition=lambda event: event.note == "start")
     def handle(event: Paid, given: kind):
@@ -219,7 +220,7 @@ def test_commands_join_a_handler_and_only_failed_ones_are_rolled_back(observer, 
 @pytest.mark.parametrize("driver", ONE_DRIVER_PER_DATABASE)
 @pytest.mark.parametrize("kind", [AsyncSession, AsyncUnitOfWork])
 def test_an_async_handler_can_read_its_objects_after_a_rolled_back_command(engine, observer, kind):
-    app, seen = an_app(engine), []
+    app, seen = plain_app(engine), []
 
     def fill(cart):
         cart.items[0].count = 5
@@ -251,7 +252,7 @@ def test_an_async_handler_can_read_its_objects_after_a_rolled_back_command(engin
 def test_an_executor_that_would_end_a_handlers_transaction_names_the_fix(
     observer, outbox_tester, inbox
 ):
-    app = an_app(observer)
+    app = plain_app(observer)
 
     @app.subscriber("own-executor", inbox=inbox)
     def handle(event: Shipped, work: SqlAlchemyUnitOfWork):
@@ -513,7 +514,7 @@ def test_a_command_can_time_out_while_it_waits_for_a_row_lock(engine, observer, 
 
 @pytest.mark.parametrize("driver", EVERY_DATABASE)
 def test_a_handler_that_fails_after_its_commands_stores_them_once_on_its_retry(observer):
-    app, attempts = an_app(observer), []
+    app, attempts = plain_app(observer), []
 
     @app.subscriber("joining", inbox=True)
     def handle(event: Shipped, session: orm.Session):

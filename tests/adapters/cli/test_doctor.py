@@ -13,7 +13,7 @@ from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy import metadata
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests import servers
-from tests.adapters.app.shop import Paid, an_app
+from tests.adapters.app.shop import Paid, plain_app
 from tests.adapters.cli.test_commands import cli, module, pytestmark, store
 from tests.adapters.rabbitmq.space import a_space
 from tests.adapters.redis.conftest import client, group, topic
@@ -77,7 +77,7 @@ def test_an_event_that_the_code_cannot_decode_stops_a_deploy(cli, store, module,
 def test_the_lag_of_the_group_is_listed_for_each_topic(cli, store, monkeypatch, topic, group):
     engine = sa.create_engine(store.engine.url, poolclass=sa.NullPool)
     arguments = {"broker": servers.redis_url(), "topic": topic, "group": group}
-    app = an_app(engine, metadata=sa.MetaData(), roles="write", **arguments)
+    app = plain_app(engine, metadata=sa.MetaData(), roles="write", **arguments)
     app.subscriber("packing", event_type=Paid)(lambda _: None)
     monkeypatch.setitem(sys.modules, "lagging", types.SimpleNamespace(app=app))
     app.start(roles="consume")  # creates the group
@@ -135,7 +135,7 @@ def test_a_lag_without_the_prefetched_events_says_so(cli, store, monkeypatch):
 
     with a_space() as space:
         arguments = {"broker": space.client.url, "topic": space.exchange, "group": space.group}
-        app = an_app(engine, metadata=sa.MetaData(), **arguments)
+        app = plain_app(engine, metadata=sa.MetaData(), **arguments)
         app.subscriber("packing", event_type=Paid)(hang)
         monkeypatch.setitem(sys.modules, "stuck", types.SimpleNamespace(app=app))
         with app:

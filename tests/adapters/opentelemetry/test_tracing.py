@@ -22,7 +22,8 @@ from pragmatic_ddd_opentelemetry import Tracing
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests import servers
 from tests.acceptance.brokers import catalogue
-from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, plain_app
+from tests.databases import start_in_wal_mode
 from tests.waiting import eventually
 
 _SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped))
@@ -77,7 +78,7 @@ def parents(spans):
     indirect=True,
 )
 def test_each_request_is_one_trace_over_a_broker_on_both_paths(engine, traces, broker):
-    app, received, requests = an_app(engine, **broker), [], []
+    app, received, requests = plain_app(engine, **broker), [], []
     app.subscriber("packing", event_type=Paid)(lambda event: received.append(origin_of(event)))
 
     def request(order_id):
@@ -170,7 +171,7 @@ def test_spans_in_process_follow_the_conventions(engine, traces, path):
 
 
 def test_async_inbox_handlers_and_their_events_continue_the_trace(engine, traces):
-    app = an_app(create_async_engine(engine.url.set(drivername="sqlite+aiosqlite")))
+    app = plain_app(create_async_engine(engine.url.set(drivername="sqlite+aiosqlite")))
     current = []
 
     @app.subscriber("shipping", inbox=True)
@@ -201,7 +202,7 @@ def test_async_inbox_handlers_and_their_events_continue_the_trace(engine, traces
 
 
 def test_dependent_subscribers_and_follow_up_events_continue_the_trace(engine, traces):
-    app = an_app(engine)
+    app = plain_app(engine)
     app.subscriber("first", event_type=Paid)(lambda _: None)
     app.subscriber("mailing", event_type=Shipped)(lambda _: None)
 
@@ -218,7 +219,7 @@ def test_dependent_subscribers_and_follow_up_events_continue_the_trace(engine, t
 
 
 def test_a_failure_is_named_by_its_class_only_and_the_retry_stays_in_the_trace(engine, traces):
-    app, errors = an_app(engine), [ValueError(_SECRET)]
+    app, errors = plain_app(engine), [ValueError(_SECRET)]
 
     @app.subscriber("packing")
     def pack(_: Paid):
@@ -261,6 +262,7 @@ def test_an_application_runs_without_tracing(engine, traces, monkeypatch, reason
 
     with app, traces.request():
         pay(app)
+        assert app.wait_until_idle()
 
     assert len(events) == 1
     assert stored_headers(engine) == [{}]
@@ -278,7 +280,8 @@ def test_failing_tracing_neither_fails_nor_reorders_a_send(
     def fail(*_, **__):
         raise RuntimeError("tracing is broken")
 
-    app, cents = an_app(engine, event_manager=manager, roles=["relay", "consume"]), []
+    start_in_wal_mode(engine)
+    app, cents = plain_app(engine, event_manager=manager, roles=["relay", "consume"]), []
     app.subscriber("packing", event_type=Paid)(lambda event: cents.append(event.cents))
     monkeypatch.setattr(*step, fail)
 
@@ -378,7 +381,7 @@ def test_the_proxy_has_the_capabilities_of_its_event_manager():
 
 def test_the_application_exposes_the_event_manager_itself(engine, traces):
     manager = ThreadPoolEventManager(_SERIALIZER)
-    app, events = an_app(engine, event_manager=manager), []
+    app, events = plain_app(engine, event_manager=manager), []
     app.subscriber("packing", event_type=Paid)(events.append)
 
     with app:

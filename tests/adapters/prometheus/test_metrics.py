@@ -15,7 +15,7 @@ from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, TimerKind
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import outbox_message
-from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database
+from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, plain_app
 from tests.benchmarks.publisher import NoPublisher
 from tests.databases import EVERY_DATABASE, OutboxDatabase
 from tests.script import needs_fork, run_program
@@ -121,7 +121,7 @@ def test_a_process_without_a_relay_reports_no_gauges(metrics):
 
 def test_an_outbox_dead_letter_is_not_counted_as_a_consumer_dead_letter(tmp_path, metrics):
     with database("sqlite", tmp_path) as engine:
-        app = an_app(engine, metrics=metrics, settings=FAST_RETRIES | {"outbox.max-attempts": 2})
+        app = plain_app(engine, metrics=metrics, settings=FAST_RETRIES | {"outbox.max-attempts": 2})
 
         @app.subscriber("warehouse")
         def pack(paid: Paid):

@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry, start_http_server
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from tests import servers
-from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database
+from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, plain_app
 from tests.adapters.pytest_plugin import library
 from tests.script import ROOT, child_environment
 from tests.services import prometheus
@@ -142,7 +142,7 @@ def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_
         database("sqlite", tmp_path) as engine,
         TcpGate((broker.hostname, broker.port)) as gate,
     ):
-        app = an_app(
+        app = plain_app(
             engine,
             broker=f"redis://127.0.0.1:{gate.port}{broker.path}",
             topic=job,

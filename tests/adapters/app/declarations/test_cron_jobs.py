@@ -20,6 +20,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     an_app,
     notes,
     on_every_database,
+    plain_app,
     rows,
     states,
 )
@@ -257,7 +258,8 @@ def test_a_job_may_redeclare_only_its_key(new_engine):
     class Keyed(Job, name="cron.keyed"):
         aggregate_id: str
 
-    app = an_app(new_engine(), events=[Remind, Keyed])
+    # A service already rejects the class when it is created.
+    app = plain_app(new_engine(), events=[Remind, Keyed], durable=True)
 
     app.cron("keyed", DAILY, Keyed)
     with pytest.raises(ConfigurationError, match="Remind redeclares event_id"):
@@ -277,7 +279,7 @@ def test_it_needs_a_durable_application_that_has_not_started(new_engine):
     router = new_router()
 
     with pytest.raises(ConfigurationError, match="durable=True"):
-        an_app(new_engine(), durable=False).cron("nightly", DAILY, Sweep)
+        plain_app(new_engine()).cron("nightly", DAILY, Sweep)
     with an_app(new_engine(), routers=[router]), pytest.raises(ConfigurationError, match="start"):
         router.cron("nightly", DAILY, Sweep)
 

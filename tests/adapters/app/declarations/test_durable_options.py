@@ -18,6 +18,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     Echo,
     Step,
     an_app,
+    plain_app,
     rows,
 )
 
@@ -41,7 +42,7 @@ def batch(events: list[Step], session: Session): ...
 )
 def test_the_options_need_durable(options):
     metadata = sa.MetaData()
-    app = an_app(sa.create_engine("sqlite://"), metadata=metadata, durable=False)
+    app = plain_app(sa.create_engine("sqlite://"), metadata=metadata)
     with pytest.raises(SubscriptionError, match=r"pass Application\(durable=True\)"):
         app.subscriber("ship", **options)(single)
     assert not [name for name in metadata.tables if name.startswith("durable")]

@@ -9,7 +9,13 @@ import pytest
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
-from tests.adapters.sqlalchemy.durable.service import Step, an_app, on_every_database, rows
+from tests.adapters.sqlalchemy.durable.service import (
+    Step,
+    an_app,
+    on_every_database,
+    plain_app,
+    rows,
+)
 from tests.adapters.sqlalchemy.durable.workflow import Moved, fire, outbox_events
 from tests.waiting import eventually
 
@@ -126,7 +132,7 @@ def test_invalid_arguments_are_rejected_with_the_fix(app, arguments, text):
 
 def test_it_needs_durable_tables_and_the_extra(app, monkeypatch):
     with pytest.raises(ConfigurationError, match="durable=True"):
-        an_app(app.engine, durable=False).recurring("report", "0 3 * * *", event=step)
+        plain_app(app.engine).recurring("report", "0 3 * * *", event=step)
     monkeypatch.setitem(sys.modules, "cronsim", None)
     with pytest.raises(ConfigurationError, match=r"pragmatic-ddd\[cron\]"):
         app.recurring("report", "0 3 * * *", event=step)

@@ -25,6 +25,7 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
     Versioned,
+    durable_tables,
     id_segment_table,
     outbox_table,
 )
@@ -40,6 +41,7 @@ from tests.adapters.app.shop import (
     Shipped,
     an_app,
     database,
+    plain_app,
 )
 from tests.adapters.sqlalchemy.store.test_inserts_routing import role
 from tests.databases import EVERY_DATABASE, READ_COMMITTED, OutboxDatabase, own_database
@@ -67,17 +69,19 @@ def new_app(shared):
     """Return a factory of applications on a database with empty tables."""
     with contextlib.ExitStack() as stack:
 
-        def create(url=shared.url, options=None, **arguments):
+        def create(url=shared.url, options=None, factory=an_app, **arguments):
             if options is None:
                 options = {} if shared.name == "sqlite" else {"isolation_level": READ_COMMITTED}
             engine = sa.create_engine(url, **options)
             stack.callback(engine.dispose)
-            app = an_app(engine, **arguments)
+            app = factory(engine, **arguments)
             stack.callback(app.store.close)
             return app
 
         yield create
-    execute(shared, "DELETE FROM outbox_message", "DELETE FROM orders")
+    tables = ["outbox_message", "inbox_message", "orders"]
+    tables += [table.name for table in durable_tables(Base.metadata)]
+    execute(shared, *(f"DELETE FROM {table}" for table in tables))
 
 
 @pytest.fixture
@@ -252,7 +256,7 @@ def check_grants(admin, new_app):
     tables = Base.metadata.tables
     grants = {tables["outbox_message"]: "SELECT, INSERT", tables["inbox_message"]: "SELECT"}
     with role(admin, grants) as limited, admin.connect():
-        app = with_inbox(new_app(limited.url))
+        app = with_inbox(new_app(limited.url, factory=plain_app))
         outbox, inbox = run(app, "grants").findings
         assert "lacks UPDATE, DELETE on outbox_message" in outbox.problem
         assert "lacks INSERT, UPDATE, DELETE on inbox_message" in inbox.problem
@@ -265,7 +269,7 @@ def check_grants(admin, new_app):
         assert run(app, "long-transactions").status == "ok"
 
     with role(admin, {tables["orders"]: "SELECT"}) as stranger:
-        results = {one.check: one for one in new_app(stranger.url).run_checks()}
+        results = {one.check: one for one in new_app(stranger.url, factory=plain_app).run_checks()}
         assert "lacks SELECT, INSERT, UPDATE, DELETE" in only(results["grants"], "error")
         assert results["decoding"].status == results["relay"].status == "skipped"
         assert "could not be completed" in only(run(new_app(stranger.url), "decoding"), "error")
@@ -279,7 +283,7 @@ def test_missing_grants_are_found_and_their_fixes_work(shared, new_app):
 @on_postgresql
 def test_a_consumer_needs_no_privilege_on_the_outbox(shared, new_app):
     with role(shared, {Base.metadata.tables["inbox_message"]: "ALL"}) as limited:
-        results = with_inbox(new_app(limited.url)).run_checks(roles="consume")
+        results = with_inbox(new_app(limited.url, factory=plain_app)).run_checks(roles="consume")
 
     assert [one.findings for one in results if one.findings] == []
     assert "may not read the outbox" in results[CHECKS.index("decoding")].skip_reason
@@ -326,7 +330,7 @@ def test_a_serial_id_needs_its_sequence(shared, new_app):
         "ALTER TABLE serial ALTER id SET DEFAULT nextval('ids')",
     )
     with role(shared, {table: "ALL"}) as limited:
-        app = new_app(store=SqlAlchemyOutboxStore(limited, table))
+        app = new_app(factory=plain_app, store=SqlAlchemyOutboxStore(limited, table))
         assert "GRANT USAGE ON SEQUENCE public.ids" in only(run(app, "grants"), "error")
 
 
@@ -354,7 +358,7 @@ def test_the_default_level_of_mariadb_is_accepted(new_app):
 def test_sqlite_without_wal_is_a_warning(tmp_path):
     (tmp_path / "shop.db").touch()
     url = f"sqlite:///file:{tmp_path}/shop.db?vfs=unix-none&uri=true"
-    app = an_app(sa.create_engine(url, poolclass=sa.NullPool))
+    app = plain_app(sa.create_engine(url, poolclass=sa.NullPool))
 
     assert "journal mode is delete" in only(run(app, "isolation"), "warning")
 
@@ -461,7 +465,13 @@ def test_the_broker_checks_every_topic(new_app):
     topic, own = (f"checks-{secrets.token_hex(4)}" for _ in range(2))
     settings = {"event.topic.subscriber.packing": own, "redis.partitions": 1}
     app = with_inbox(
-        new_app(broker=servers.redis_url(), topic=topic, group=topic, settings=settings)
+        new_app(
+            factory=plain_app,
+            broker=servers.redis_url(),
+            topic=topic,
+            group=topic,
+            settings=settings,
+        )
     )
     assert app.diagnose() == []
 
@@ -478,7 +488,9 @@ def test_the_broker_checks_every_topic(new_app):
 def test_the_dead_letters_of_the_group_are_a_warning(new_app):
     name = f"checks-{secrets.token_hex(4)}"
     settings = FAST_RETRIES | {"redis.max-attempts": 1, "redis.partitions": 1}
-    app = new_app(broker=servers.redis_url(), topic=name, group=name, settings=settings)
+    app = new_app(
+        factory=plain_app, broker=servers.redis_url(), topic=name, group=name, settings=settings
+    )
 
     @app.subscriber("packing")
     def pack(event: Paid):
@@ -527,7 +539,9 @@ def test_dead_letters_that_the_user_may_not_read_are_skipped(new_app):
         client.xadd(f"{name}-dead-letter", {"data": "{}"})
         client.execute_command("ACL", "SETUSER", name, *rules)
         try:
-            results = with_inbox(new_app(broker=url, topic=name, group=name)).run_checks()
+            results = with_inbox(
+                new_app(factory=plain_app, broker=url, topic=name, group=name)
+            ).run_checks()
         finally:
             client.acl_deluser(name)
             client.delete(f"{name}-dead-letter")
@@ -540,7 +554,9 @@ def test_dead_letters_that_the_user_may_not_read_are_skipped(new_app):
 @pytest.mark.service("kafka")
 def test_only_a_consumer_needs_the_topics_of_its_group(new_app):
     name = f"checks-{secrets.token_hex(4)}"
-    app = new_app(broker=f"kafka://{servers.kafka_bootstrap()}", topic=name, group=name)
+    app = new_app(
+        factory=plain_app, broker=f"kafka://{servers.kafka_bootstrap()}", topic=name, group=name
+    )
 
     def missing(**options):
         return [one.problem.split()[1] for r in app.run_checks(**options) for one in r.findings]

@@ -9,7 +9,7 @@ from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests import servers
-from tests.adapters.app.shop import Order, OrderEvent, an_app, database
+from tests.adapters.app.shop import Order, OrderEvent, database, plain_app
 from tests.waiting import eventually
 
 
@@ -20,7 +20,7 @@ def engine(tmp_path):
 
 
 def delayed_app(engine, handler=lambda _: None, **arguments):
-    app = an_app(engine, **arguments)
+    app = plain_app(engine, **arguments)
     app.subscriber("cancel-unpaid", event_type=OrderEvent, delivery=Delivery.DELAYED)(handler)
     app.subscriber("prompt", event_type=OrderEvent)(lambda _: None)
     return app

@@ -1,5 +1,6 @@
 """The check that keeps the release from before a rename or move from starting."""
 
+import functools
 import secrets
 
 import pytest
@@ -7,10 +8,16 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests.adapters.sqlalchemy.durable.service import Step, an_app, on_postgresql
+from tests.adapters.sqlalchemy.durable.service import (
+    GROUP,
+    PLAIN_GROUP,
+    Step,
+    an_app,
+    on_postgresql,
+    plain_app,
+)
 from tests.adapters.sqlalchemy.operations.moving.test_moves import (
     BROKER,
-    GROUP,
     RENAME,
     cli,
     command,
@@ -23,7 +30,7 @@ __all__ = ["cli", "command", "release", "store_of"]
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
-MOVE = f"move --from-group {GROUP} --yes"
+MOVE = f"move --from-group {PLAIN_GROUP} --yes"
 
 
 def doctor_errors(app):
@@ -53,7 +60,8 @@ def test_doctor_fails_for_a_release_that_would_not_start(store_of, release, comm
 def test_the_first_name_stays_reserved_after_a_second_move(
     name, arguments, words, undo, *, store_of, release, command
 ):
-    store_of(GROUP, "old")
+    release = functools.partial(release, new_app=plain_app)  # a first broker changes its group
+    store_of(PLAIN_GROUP, "old")
     assert command(release("new"), RENAME).code == 0
     assert command(release(name, **arguments), words).code == 0
 

@@ -24,6 +24,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     notes,
     on_every_database,
     on_servers,
+    plain_app,
     publish,
     record,
     rows,
@@ -335,7 +336,7 @@ def test_closing_the_session_fails_the_attempt(app, database, commits_again):
 
 
 def test_it_works_with_a_non_durable_inbox(new_engine, database):
-    app = an_app(new_engine(), durable=False)
+    app = plain_app(new_engine())
 
     @app.subscriber("notes", allow_commit=True, inbox=True)
     def write(event: Step, session: orm.Session):

@@ -26,6 +26,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     an_app,
     notes,
     on_every_database,
+    plain_app,
     publish,
     record,
     states,
@@ -108,7 +109,7 @@ def test_an_undone_commit_is_logged(app, caplog, error, count):
 
 
 def test_an_undone_commit_is_logged_with_a_non_durable_inbox(new_engine, caplog):
-    app = an_app(new_engine(), durable=False)
+    app = plain_app(new_engine())
 
     @app.subscriber("notes", allow_commit=True, inbox=True)
     def write(event: Step, session: orm.Session):

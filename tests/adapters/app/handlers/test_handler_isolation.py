@@ -13,7 +13,16 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.main_loop import run_main
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
-from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, Shipped, an_app, column, database
+from tests.adapters.app.shop import (
+    FAST_RETRIES,
+    Order,
+    Paid,
+    Shipped,
+    an_app,
+    column,
+    database,
+    plain_app,
+)
 
 _tenant = contextvars.ContextVar("tenant", default="none")
 _ERRORS = [
@@ -57,7 +66,7 @@ async def deliver(app, *orders):
 @pytest.mark.parametrize("place", ["handler", "condition", "inbox"])
 def test_any_exception_of_a_coroutine_is_an_ordinary_failure(engine, place):
     settings = FAST_RETRIES | {"outbox.max-attempts": 1}
-    app = an_app(as_async(engine) if place == "inbox" else engine, settings=settings)
+    app = plain_app(as_async(engine) if place == "inbox" else engine, settings=settings)
 
     async def fail(event, *_):
         await asyncio.sleep(0)
@@ -82,7 +91,7 @@ def test_any_exception_of_a_coroutine_is_an_ordinary_failure(engine, place):
 
 
 def test_exit_in_a_task_of_a_handler_does_not_stop_the_loop_of_run(engine):
-    app, calls = an_app(engine), []
+    app, calls = plain_app(engine), []
 
     async def convert():
         calls.append(None)
@@ -125,7 +134,7 @@ def test_signal_during_an_async_handler_still_stops_the_loop(engine, handler, ex
 @pytest.mark.parametrize("kind", ["sync", "async", "async handler of a sync inbox"])
 @pytest.mark.parametrize("inbox", [True, "watermark"])
 def test_context_lasts_until_the_commit_and_does_not_reach_the_next_event(engine, kind, inbox):
-    app = an_app(
+    app = plain_app(
         as_async(engine) if kind == "async" else engine,
         headers=lambda: {"tenant": _tenant.get()},
         settings=FAST_RETRIES | {"event.local.workers": 1},
@@ -155,7 +164,7 @@ def test_context_lasts_until_the_commit_and_does_not_reach_the_next_event(engine
 
 
 def test_async_condition_shares_its_context_with_the_handler_only(engine):
-    app, seen = an_app(engine), []
+    app, seen = plain_app(engine), []
 
     async def set_tenant(event):
         if event.note:
@@ -173,7 +182,7 @@ def test_async_condition_shares_its_context_with_the_handler_only(engine):
 
 def test_inbox_outage_without_a_broker_uses_no_outbox_attempts(engine):
     app, failures, handled = (
-        an_app(engine, settings=FAST_RETRIES | {"outbox.max-attempts": 1}),
+        plain_app(engine, settings=FAST_RETRIES | {"outbox.max-attempts": 1}),
         [],
         [],
     )

@@ -11,7 +11,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd_local import InMemoryEventManager
-from tests.adapters.app.shop import Paid, an_app, database
+from tests.adapters.app.shop import Paid, database, plain_app
 
 PAID = Paid(aggregate_id="1", cents=5)
 
@@ -49,7 +49,7 @@ def with_options(record, event, session=None, *, mailer):
 def test_any_callable_gets_the_event_and_only_the_inbox_session(
     engine, outbox_tester, shape, inbox
 ):
-    app, seen = an_app(engine), []
+    app, seen = plain_app(engine), []
     handler = shape(lambda event, session=None: seen.append((event, session)))
     app.subscriber("it", event_type=Paid, inbox=inbox)(handler)
 
@@ -65,7 +65,7 @@ def test_any_callable_gets_the_event_and_only_the_inbox_session(
 )
 def test_the_inbox_passes_its_session_whatever_the_annotation(engine, outbox_tester, annotation):
     url = engine.url.set(drivername="sqlite+aiosqlite")
-    app, seen = an_app(create_async_engine(url, poolclass=sa.NullPool)), []
+    app, seen = plain_app(create_async_engine(url, poolclass=sa.NullPool)), []
 
     @app.subscriber("it", inbox=True)
     async def handle(event: Paid, session: annotation):
@@ -80,7 +80,7 @@ def test_the_startup_log_accepts_an_event_manager_with_its_own_topics_attribute(
     class Manager(InMemoryEventManager):
         topics = ("shop",)
 
-    app = an_app(engine, event_manager=Manager)
+    app = plain_app(engine, event_manager=Manager)
     app.subscriber("it", event_type=Paid)(lambda event: None)
 
     with app:

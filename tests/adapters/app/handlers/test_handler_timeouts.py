@@ -25,6 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     an_app,
     notes,
     on_every_database,
+    plain_app,
     publish,
     rows,
     states,
@@ -83,8 +84,14 @@ def test_a_hung_thread_frees_its_connection_and_commits_nothing(
     assert states(database) == [("FAILED", 1), ("DONE", 0)]
 
 
-@pytest.mark.parametrize("is_in_query", [False, True])
-def test_an_unread_result_does_not_keep_sqlite_locked(app, database, time_out, wake, is_in_query):
+# Without WAL, the unread result of a handler that hangs outside a query blocks every commit.
+@pytest.mark.parametrize(
+    ("new_app", "is_in_query"), [(plain_app, False), (plain_app, True), (an_app, True)]
+)
+def test_an_unread_result_does_not_keep_sqlite_locked(
+    new_app, is_in_query, *, new_engine, database, time_out, wake
+):
+    app = new_app(new_engine(), durable=True)
     results = []
 
     @app.subscriber("pdf", timeout=HOUR, retry=ONCE)

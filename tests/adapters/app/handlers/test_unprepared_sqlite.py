@@ -28,6 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     Step,
     an_app,
     notes,
+    plain_app,
     publish,
     record,
     rows,
@@ -51,7 +52,7 @@ def database(tmp_path):
 
 @pytest.fixture
 def app(new_engine):
-    return an_app(new_engine(), prepare_sqlite=False)
+    return an_app(new_engine())
 
 
 def journal_mode(database):
@@ -109,7 +110,7 @@ def test_a_change_and_its_event_are_atomic(app, database, change, is_committed):
 
 def test_an_async_engine_is_atomic_and_delivers(database):
     engine = create_async_engine(database.url.set(drivername="sqlite+aiosqlite"))
-    app = an_app(engine, prepare_sqlite=False)
+    app = an_app(engine)
     handled = []
     app.subscriber("log", event_type=Step)(lambda event: handled.append(event.label))
 
@@ -153,7 +154,7 @@ def test_no_event_is_stored_after_sqlite_has_rolled_back_its_change(app, databas
 
 
 def test_a_driver_in_autocommit_is_rejected(new_engine):
-    app = an_app(new_engine(connect_args={"isolation_level": None}), prepare_sqlite=False)
+    app = an_app(new_engine(connect_args={"isolation_level": None}))
 
     with pytest.raises(UnitOfWorkError, match="AUTOCOMMIT"):
         publish(app, "a1")
@@ -164,7 +165,7 @@ def test_the_library_takes_the_write_lock_before_it_reads(new_engine, database, 
     engine = new_engine()
     if sends_begin:
         send_begin_from_a_listener(engine)
-    app = an_app(engine, prepare_sqlite=False)
+    app = an_app(engine)
 
     @app.subscriber("notes")
     def write(event: Step, session: orm.Session):
@@ -181,7 +182,7 @@ def test_the_library_takes_the_write_lock_before_it_reads(new_engine, database, 
 
 
 def test_a_handler_whose_commit_waits_too_long_for_a_reader_is_applied_once(new_engine, database):
-    app = an_app(new_engine(connect_args={"timeout": 0.2}), prepare_sqlite=False)
+    app = an_app(new_engine(connect_args={"timeout": 0.2}))
     publish(app, "a1")
     reader = sqlite3.connect(database.url.database, check_same_thread=False)
     calls = []
@@ -226,7 +227,7 @@ def test_the_default_warns_once_when_it_switches_a_database_with_tables(
 ):
     with caplog.at_level(logging.WARNING):
         for url in (f"sqlite:///{tmp_path}/new.db", database.url, database.url):
-            an_app(new_engine(url)).engine.connect().close()
+            plain_app(new_engine(url)).engine.connect().close()
 
     (message,) = caplog.messages
     assert "existing.db to WAL mode" in message

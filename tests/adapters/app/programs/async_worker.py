@@ -2,9 +2,9 @@
 
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.adapters.app.shop import Paid, an_app
+from tests.adapters.app.shop import Paid, plain_app
 
-app = an_app(create_async_engine("sqlite+aiosqlite:///own.db"), roles=["write"])
+app = plain_app(create_async_engine("sqlite+aiosqlite:///own.db"), roles=["write"])
 
 
 @app.subscriber("print", inbox=True)

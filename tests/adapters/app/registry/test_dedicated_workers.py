@@ -15,6 +15,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     Step,
     an_app,
     change,
+    plain_app,
     publish,
     record,
     rows,
@@ -116,7 +117,7 @@ def test_an_invalid_selection_starts_nothing(new_engine, database, arguments, er
 
 
 def test_a_selection_needs_durable_subscribers(new_engine):
-    app = an_app(new_engine(), routers=billing([]), durable=False)
+    app = plain_app(new_engine(), routers=billing([]))
     with pytest.raises(ConfigurationError, match="durable=True"):
         app.start(subscribers=["pdf"])
 

@@ -30,9 +30,9 @@ from tests.adapters.app.shop import (
     Order,
     Paid,
     Shipped,
-    an_app,
     column,
     database,
+    plain_app,
 )
 from tests.databases import EVERY_DATABASE
 from tests.waiting import eventually
@@ -60,7 +60,9 @@ class Services:
     def bare(self, group, namespace=None, *, engine=None, settings=()):
         settings = dict(settings) | ({"inbox.namespace": namespace} if namespace else {})
         names = {"topic": self.topic, "group": f"{self.topic}-{group}", "roles": "write,consume"}
-        return an_app(engine or self.engine, broker=servers.redis_url(), settings=settings, **names)
+        return plain_app(
+            engine or self.engine, broker=servers.redis_url(), settings=settings, **names
+        )
 
     def create(self, group, namespace=None, *, kind=True, event_type=Paid, settings=()):
         app = self.bare(group, namespace, settings=settings)
@@ -297,7 +299,7 @@ def test_a_service_without_a_broker_keeps_its_rows_in_a_new_namespace(services):
     handled = []
 
     def create(settings):
-        app = an_app(services.engine, settings=FAST_RETRIES | settings)
+        app = plain_app(services.engine, settings=FAST_RETRIES | settings)
         app.subscriber("on-paid", event_type=Paid, inbox=True)(lambda *_: handled.append(1))
         return app
 

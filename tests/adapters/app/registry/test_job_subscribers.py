@@ -22,6 +22,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     notes,
     on_every_database,
     on_servers,
+    plain_app,
     rows,
 )
 from tests.adapters.sqlalchemy.statements import statements_of
@@ -56,7 +57,7 @@ def test_a_recorded_job_without_a_subscriber_fails_the_commit(app, database):
 
 
 def test_a_job_needs_durable_subscribers(new_engine):
-    app = an_app(new_engine(), events=[Write], durable=False)
+    app = plain_app(new_engine(), events=[Write])
     app.subscriber("writer", event_type=Write)(lambda _: None)
 
     with pytest.raises(SubscriptionError, match="durable=True"):
@@ -64,14 +65,16 @@ def test_a_job_needs_durable_subscribers(new_engine):
 
 
 @pytest.mark.parametrize(
-    ("group", "topic", "message"),
-    [(None, None, "needs the consumer group"), ("shop", "other", "is published to shop")],
+    ("new_app", "topic", "message"),
+    [(plain_app, None, "needs the consumer group"), (an_app, "other", "is published to shop")],
 )
-def test_a_job_that_the_broker_would_not_deliver_is_rejected(new_engine, group, topic, message):
+def test_a_job_that_the_broker_would_not_deliver_is_rejected(new_engine, new_app, topic, message):
     router = Router()
     router.subscriber("writer", event_type=Write, topic=topic)(lambda _: None)
     broker = servers.redis_url()  # nothing connects to it
-    app = an_app(new_engine(), routers=[router], broker=broker, topic="shop", group=group, roles=[])
+    app = new_app(
+        new_engine(), routers=[router], broker=broker, topic="shop", roles=[], durable=True
+    )
 
     with pytest.raises(SubscriptionError, match=message):
         commit(app, Write(label="a"))

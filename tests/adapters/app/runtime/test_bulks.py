@@ -22,6 +22,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     an_app,
     change,
     on_every_database,
+    plain_app,
     rows,
 )
 from tests.waiting import eventually
@@ -231,7 +232,7 @@ def test_the_shutdown_waits_for_the_part_of_a_bulk_that_an_earlier_commit_holds_
     new_engine, database
 ):
     may_finish = threading.Event()
-    app = an_app(new_engine(), {"outbox.poll-interval": "1h"}, durable=False)
+    app = plain_app(new_engine(), {"outbox.poll-interval": "1h"})
 
     @app.subscriber("ship")
     def ship(event: Step) -> None:
@@ -279,7 +280,7 @@ class HeldBroker:
 def test_without_a_relay_a_small_commit_takes_turns_with_a_bulk(new_engine):
     broker = HeldBroker()
     settings = {"outbox.eager.workers": 1}
-    app = an_app(new_engine(), settings, event_manager=broker.wrap, roles="write", durable=False)
+    app = plain_app(new_engine(), settings, event_manager=broker.wrap, roles="write")
 
     with app:
         commit(app, *bulk("order", 100))
@@ -295,7 +296,7 @@ def test_a_bulk_keeps_the_eager_workers_if_the_relay_would_send_one_event_at_a_t
     broker = HeldBroker()
     broker.may_send.set()
 
-    with an_app(new_engine(), event_manager=broker.wrap, durable=False) as app:
+    with plain_app(new_engine(), event_manager=broker.wrap) as app:
         commit(app, *bulk("order"))
 
         assert eager_of(app)._threads

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_local import CountingMetrics
 from tests import servers
-from tests.adapters.app.shop import FAST_RETRIES, Paid, an_app, database
+from tests.adapters.app.shop import FAST_RETRIES, Paid, an_app, database, plain_app
 from tests.script import child_environment, command_for
 from tests.tcp_gate import TcpGate
 from tests.waiting import eventually
@@ -39,13 +39,16 @@ def consuming(engine, broker, topic, group, settings=None):
     return app
 
 
-def test_the_report_lists_the_parts_that_this_process_runs(engine):
-    app = an_app(engine)
+@pytest.mark.parametrize(
+    ("new_app", "parts"), [(an_app, ["timers", "subscribers"]), (plain_app, ["consumers"])]
+)
+def test_the_report_lists_the_parts_that_this_process_runs(engine, new_app, parts):
+    app = new_app(engine)
     app.subscriber("record", event_type=Paid)(lambda _: None)
     assert statuses(app) == [503, 503]
     with app:
         eventually(lambda: statuses(app) == [200, 200])
-        assert list(app.health().components) == ["application", "relay", "consumers"]
+        assert list(app.health().components) == ["application", "relay", *parts]
     assert statuses(app) == [503, 503]
     app.start(roles=[])
     assert list(app.health().components) == ["application"]

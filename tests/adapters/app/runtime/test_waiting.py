@@ -34,6 +34,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     change,
     notes,
     on_every_database,
+    plain_app,
     record,
 )
 from tests.adapters.sqlalchemy.durable.workflow import (
@@ -368,7 +369,7 @@ def test_invalid_calls_are_rejected(app, new_engine):
     with pytest.raises(ValueError, match="timeout"):
         app.wait_until_handled([], "notes", timeout=-HOUR)
     with pytest.raises(ConfigurationError, match="durable=True"):
-        an_app(new_engine(), durable=False).wait_until_handled([], "notes")
+        plain_app(new_engine()).wait_until_handled([], "notes")
     with pytest.raises(TypeError, match="a session or a unit of work"):
         app.committed_events(app.engine)
 

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine
-from tests.adapters.app.shop import Base, Order, Paid, Shipped, an_app, database
+from tests.adapters.app.shop import Base, Order, Paid, Shipped, an_app, database, plain_app
 
 _KAFKA = "kafka://127.0.0.1:29092"
 _SECRET = "top" + "secret"
@@ -132,7 +132,7 @@ def test_a_subscriber_needs_a_unique_name_and_must_precede_the_start(engine):
 
 
 def test_subscribers_without_a_group_stop_the_start(engine):
-    app = an_app(engine, broker=_KAFKA, topic="shop")
+    app = plain_app(engine, broker=_KAFKA, topic="shop")
     app.subscriber("packing")(one)
 
     with pytest.raises(ConfigurationError, match='group="warehouse"'):
@@ -145,7 +145,7 @@ def test_an_in_memory_database_stops_the_start():
 
 
 def test_an_async_engine_rejects_the_sync_forms(tmp_path):
-    app = an_app(create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"))
+    app = plain_app(create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"))
 
     with pytest.raises(TypeError, match="async with app"), app:
         pass
@@ -156,7 +156,7 @@ def test_an_async_engine_rejects_the_sync_forms(tmp_path):
 
 
 def test_an_async_inbox_handler_must_not_declare_a_sync_session(tmp_path):
-    app = an_app(create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"))
+    app = plain_app(create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"))
 
     async def pack(event: Paid, session: sa.orm.Session): ...
 

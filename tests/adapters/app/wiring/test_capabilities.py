@@ -13,7 +13,7 @@ from pragmatic_ddd.ports import ConsumerLag
 from pragmatic_ddd_app.doctor import subscriber_checks
 from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager
 from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
-from tests.adapters.app.shop import Paid, Shipped, an_app
+from tests.adapters.app.shop import Paid, Shipped, plain_app
 from tests.adapters.app.test_application import engine
 
 __all__ = ["engine"]
@@ -40,7 +40,7 @@ class Proxy:
 
 
 def app_with(engine, **members):
-    app = an_app(engine, event_manager=lambda it: Proxy(InMemoryEventManager(it), members))
+    app = plain_app(engine, event_manager=lambda it: Proxy(InMemoryEventManager(it), members))
     app.subscriber("packing", event_type=Paid)(lambda _: None)
     return app
 
@@ -165,19 +165,19 @@ def test_the_slow_handler_threshold_reaches_the_event_manager(engine):
             config, serializer, Topics(), slow_handler_threshold=threshold
         )
 
-    assert threshold_of(an_app(engine, broker=url, topic="shop")) == 60
-    assert threshold_of(an_app(engine, broker=url, topic="shop", settings=settings)) == 5
-    assert threshold_of(an_app(engine, event_manager=own)) == 7
-    assert threshold_of(an_app(engine, event_manager=own, settings=settings)) == 5
-    assert an_app(engine, settings=settings).diagnose() == []
+    assert threshold_of(plain_app(engine, broker=url, topic="shop")) == 60
+    assert threshold_of(plain_app(engine, broker=url, topic="shop", settings=settings)) == 5
+    assert threshold_of(plain_app(engine, event_manager=own)) == 7
+    assert threshold_of(plain_app(engine, event_manager=own, settings=settings)) == 5
+    assert plain_app(engine, settings=settings).diagnose() == []
 
 
 def test_an_invalid_or_misspelt_slow_handler_threshold_is_reported(engine):
     with pytest.raises(ConfigurationError, match=r"consumer\.slow-handler-threshold"):
-        an_app(engine, settings={"consumer.slow-handler-threshold": "0s"})
+        plain_app(engine, settings={"consumer.slow-handler-threshold": "0s"})
 
     settings = {"consumer.slow-handler-treshold": "5s", "consumer.name": "the service's own"}
-    (finding,) = an_app(engine, settings=settings).diagnose()
+    (finding,) = plain_app(engine, settings=settings).diagnose()
 
     assert "did you mean consumer.slow-handler-threshold?" in finding.fix
 
@@ -190,7 +190,7 @@ def test_a_custom_event_manager_without_metrics_gets_the_applications(engine):
             config = RedisConfig(url="redis://127.0.0.1:63799")
             return RedisStreamsEventManager(config, serializer, Topics(), **options)
 
-        app = an_app(engine, event_manager=create, metrics=shared)
+        app = plain_app(engine, event_manager=create, metrics=shared)
         return app.relay_application().relay.publisher.metrics
 
     assert (metrics_with(), metrics_with(metrics=own)) == (shared, own)

@@ -18,7 +18,7 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_archive_table,
 )
 from tests import databases
-from tests.adapters.app.shop import ASYNC_DRIVERS, Paid, an_app, column, database
+from tests.adapters.app.shop import ASYNC_DRIVERS, Paid, column, database, plain_app
 from tests.databases import EVERY_DATABASE, OutboxDatabase
 from tests.waiting import eventually
 
@@ -111,18 +111,18 @@ def test_nothing_is_deleted_while_the_archive_is_missing(outbox, store):
 
 
 def test_invalid_retention_options_are_rejected(engine):
-    store = an_app(engine).store
+    store = plain_app(engine).store
     assert "outbox_archive" not in store.table.metadata.tables
     with pytest.raises(ValueError, match=r"outbox_archive_table\(\), got 'outbox_message'"):
         SqlAlchemyOutboxStore(engine, archive=store.table)
     with pytest.raises(TypeError, match="archive"):
         SqlAlchemyOutboxStore(engine, archive=True)
     with pytest.raises(ConfigurationError, match="either archive or store"):
-        an_app(engine, store=store, archive=True)
+        plain_app(engine, store=store, archive=True)
     with pytest.raises(ConfigurationError, match=r"inbox\.retention"):
-        an_app(engine, settings={"inbox.retention": "0s"})
+        plain_app(engine, settings={"inbox.retention": "0s"})
     with pytest.raises(OutboxSchemaError, match="outbox_archive does not exist"):
-        an_app(engine, metadata=sa.MetaData(), archive=True).start()
+        plain_app(engine, metadata=sa.MetaData(), archive=True).start()
 
 
 def fill_inbox(engine, count):
@@ -139,7 +139,7 @@ def test_an_application_archives_the_outbox_and_purges_the_inbox(driver, tmp_pat
     with database(driver, tmp_path) as direct:
         make_sqlite_safe(direct)
         url, metadata = direct.url.set(drivername=driver), sa.MetaData()
-        app = an_app(
+        app = plain_app(
             direct if driver == "sqlite" else create_async_engine(url),
             metadata=metadata,
             archive=True,
@@ -172,7 +172,7 @@ def test_an_application_archives_the_outbox_and_purges_the_inbox(driver, tmp_pat
     ("settings", "roles"), [({}, "relay,consume"), ({"inbox.retention": "1d"}, [])]
 )
 def test_the_inbox_is_purged_only_by_a_consumer_with_the_setting(engine, settings, roles):
-    app = an_app(engine, settings=settings, roles=roles)
+    app = plain_app(engine, settings=settings, roles=roles)
     app.subscriber("packing", event_type=Paid, inbox=True)(lambda *_: None)
     fill_inbox(engine, 1)
 

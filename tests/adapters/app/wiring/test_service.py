@@ -19,7 +19,8 @@ from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_app.service_options import ServiceOptions
 from pragmatic_ddd_pytest import OutboxTester
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, make_sqlite_safe, outbox_table
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
+from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
 from tests.adapters.sqlalchemy.durable.service import (
     EVERY_DATABASE,
     HOUR,
@@ -217,7 +218,7 @@ def test_a_second_service_needs_its_own_outbox_table(new_service, new_engine, da
     table = outbox_table(sa.MetaData(), "billing_outbox")
     table.create(database)
     try:
-        store = SqlAlchemyOutboxStore(make_sqlite_safe(new_engine()), table=table)
+        store = SqlAlchemyOutboxStore(accept_unprepared_sqlite(new_engine()), table=table)
         run(new_service("billing", routers=[writer("bill")], store=store), "billing", "bill")
         run(shop, "shop")
     finally:

@@ -119,7 +119,7 @@ def test_statements_for_a_batch_that_is_claimed_later(warm_store, engine):
         warm_store.release(queues)
 
     # SQLite reads before it takes the write lock for a claim.
-    expected = {"postgresql": 3, "mysql": 18, "sqlite": 21}
+    expected = {"postgresql": 3, "mysql": 18, "sqlite": 20}
     assert count_statements(engine, store_claim_and_release) == expected[engine.dialect.name]
 
 
@@ -131,7 +131,7 @@ def test_statements_for_an_idle_poll_of_30_subscribers(warm_store, engine):
 
     count = count_statements(engine, lambda _: warm_store.claim(requests))
 
-    assert count == {"postgresql": 1, "mysql": 3, "sqlite": 3}[engine.dialect.name]
+    assert count == {"postgresql": 1, "mysql": 3, "sqlite": 2}[engine.dialect.name]
 
 
 @on_postgresql

@@ -12,6 +12,7 @@ from pragmatic_ddd_app import Job, Router, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries import claims, fairness
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.sqlalchemy.durable.service import (
+    GROUP,
     HOUR,
     PATIENCE,
     TABLES,
@@ -172,7 +173,7 @@ def fail(store, queues, status):
 def test_no_event_starves_behind_a_backlog_that_never_empties(
     transactions, app, database, setback, tenant
 ):
-    store = SqlAlchemyDeliveryStore(transactions, TABLES, "outbox_message", HOUR)
+    store = SqlAlchemyDeliveryStore(transactions, TABLES, GROUP, HOUR)
     store.register([SHIP])
     label = f"{tenant}99"
     add(store, label)
@@ -264,7 +265,7 @@ def test_a_queue_keeps_its_place_while_its_events_are_superseded(store, monkeypa
 
 
 def test_a_queue_whose_next_event_is_delayed_leaves_the_line(transactions, app):
-    store = SqlAlchemyDeliveryStore(transactions, TABLES, "outbox_message", HOUR)
+    store = SqlAlchemyDeliveryStore(transactions, TABLES, GROUP, HOUR)
     store.register([SHIP])
     add(store, "a1")
     add(store, "a2", aggregate_id="shared")
@@ -303,8 +304,8 @@ def test_only_a_fair_subscriber_sends_statements_for_fairness(warm_store, engine
     plain = min(count_statements(request_for(limit=2), number) for number in range(3))
     fair = min(count_statements(fair_request(limit=2), number) for number in range(3, 6))
 
-    # SQLite first reads in a transaction of its own, because a claim locks the whole file.
-    expected = {"postgresql": (1, 12), "mysql": (7, 12), "sqlite": (10, 15)}
+    # SQLite reads before it takes the write lock, because a claim locks the whole file.
+    expected = {"postgresql": (1, 12), "mysql": (7, 12), "sqlite": (9, 14)}
     assert (plain, fair) == expected[engine.dialect.name]
 
 

@@ -17,9 +17,9 @@ from tests.adapters.sqlalchemy.durable.service import (
     PATIENCE,
     TABLES,
     Step,
-    an_app,
     change,
     on_every_database,
+    plain_app,
     publish,
     rows,
     states,
@@ -246,6 +246,6 @@ def test_invalid_options_are_rejected(app, options, fix):
 
 
 def test_the_option_needs_a_durable_application(new_engine):
-    app = an_app(new_engine(), durable=False)
+    app = plain_app(new_engine())
     with pytest.raises(SubscriptionError, match="durable=True"):
         app.subscriber("ship", event_type=Step, latest_only=True)(lambda _: None)

@@ -108,7 +108,9 @@ def test_commit_order_survives_failed_sends_expired_leases_and_duplicates(
 
     def count(index):
         with apps[index % 2].session() as session, session.begin():
-            note = session.get_one(Note, 1, with_for_update=True)
+            # A write takes the lock on every database, but SQLite has no FOR UPDATE.
+            session.execute(sa.update(Note).values(label=Note.label))
+            note = session.get_one(Note, 1)
             note.label = str(int(note.label) + 1)
             record_event(session, note, Step(aggregate_id=1, label=note.label))
 

@@ -25,6 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     change,
     notes,
     on_every_database,
+    plain_app,
     publish,
     record,
     rows,
@@ -144,22 +145,22 @@ def test_an_event_type_that_has_left_a_subscriber_is_reported_at_the_start(new_e
         app.subscriber("audit", event_type=wanted)(lambda _: None)
         with app:
             pass
-    assert (
-        "subscribers remove audit --group outbox_message --event-type durable.echo" in caplog.text
-    )
+    assert "subscribers remove audit --group shop --event-type durable.echo" in caplog.text
 
 
 @on_every_database
-def test_stranded_deliveries_are_reported_at_the_start(app, database, new_engine, caplog):
-    plain = an_app(new_engine(), durable=False)
-    plain.subscriber("ship", event_type=Step)(lambda _: None)
+def test_stranded_deliveries_are_reported_at_the_start(database, new_engine, caplog):
+    """A service would not start at all with the work of a former group."""
+    app = plain_app(new_engine(), durable=True)
+    not_durable = plain_app(new_engine())
+    not_durable.subscriber("ship", event_type=Step)(lambda _: None)
     app.subscriber("ship", event_type=Step, delay=HOUR)(lambda _: None)
     with app:
         publish(app, "a1")
         assert app.wait_until_idle(PATIENCE)
     with app:
         assert "subscriber ship of group" not in caplog.text
-    with plain:
+    with not_durable:
         assert "does not handle without durable=True" in caplog.text
     for table in TABLES.of_subscribers:
         change(database, table, consumer_group="former")

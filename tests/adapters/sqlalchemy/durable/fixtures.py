@@ -1,6 +1,7 @@
 """Fixtures for the tests of durable subscribers, timers and sagas."""
 
 import contextlib
+import shutil
 import threading
 import time
 
@@ -8,12 +9,12 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.calls import current_call
-from pragmatic_ddd_sqlalchemy import make_sqlite_safe
+from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, Base, an_app
+from tests.adapters.sqlalchemy.durable.service import GROUP, HOUR, TABLES, Base, an_app
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, finish
-from tests.databases import own_database, start_in_wal_mode
+from tests.databases import own_database
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +27,6 @@ def database_named(tmp_path_factory):
             engines[name] = sa.create_engine(url)
             stack.callback(engines[name].dispose)
             an_app(sa.create_engine("sqlite://"))  # adds the tables
-            start_in_wal_mode(engines[name])
             Base.metadata.create_all(engines[name])
         return engines[name]
 
@@ -35,13 +35,20 @@ def database_named(tmp_path_factory):
 
 
 @pytest.fixture
-def database(request, database_named):
+def database(request, database_named, tmp_path_factory):
     """An engine for inspecting empty tables; SQLite unless the test is parametrized."""
     engine = database_named(getattr(request, "param", "sqlite"))
+    if engine.dialect.name == "sqlite":
+        # A prepared engine switches its file to WAL mode, which the next test must not inherit.
+        file = shutil.copy(engine.url.database, tmp_path_factory.mktemp("durable"))
+        engine = sa.create_engine(f"sqlite:///{file}")
+        yield engine
+        engine.dispose()
+        return
     with engine.begin() as connection:
         for table in Base.metadata.sorted_tables:
             connection.execute(sa.delete(table))
-    return engine
+    yield engine
 
 
 @pytest.fixture
@@ -57,7 +64,7 @@ def new_engine(database):
 
 @pytest.fixture
 def transactions(new_engine):
-    transactions = DeliveryTransactions(make_sqlite_safe(new_engine()), TABLES, HOUR)
+    transactions = DeliveryTransactions(accept_unprepared_sqlite(new_engine()), TABLES, HOUR)
     yield transactions
     transactions.close()
 
@@ -69,7 +76,8 @@ def app(new_engine):
 
 @pytest.fixture
 def engine(new_engine):
-    engine = make_sqlite_safe(new_engine())
+    """An engine that is set up as a service does it."""
+    engine = accept_unprepared_sqlite(new_engine())
     # The store copies the engine, and a copy sees later listeners only if there was one before.
     sa.event.listen(engine, "before_cursor_execute", lambda *_: None)
     return engine
@@ -82,7 +90,7 @@ def new_store():
     def create(engine):
         transactions = DeliveryTransactions(engine, TABLES, HOUR)
         stack.callback(transactions.close)
-        store = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", HOUR)
+        store = SqlAlchemyDeliveryStore(transactions, TABLES, GROUP, HOUR)
         store.register([SHIP])
         return store
 

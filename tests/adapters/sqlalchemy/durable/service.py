@@ -11,6 +11,8 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import durable_tables
 from tests.databases import EVERY_DATABASE
 
+GROUP = "shop"
+PLAIN_GROUP = "outbox_message"  # without a broker, the plain constructor uses its outbox's name
 MILLISECOND = dt.timedelta(milliseconds=1)
 HOUR = dt.timedelta(hours=1)
 PATIENCE = dt.timedelta(seconds=30)
@@ -42,10 +44,18 @@ TABLES = durable_tables(Base.metadata)
 
 
 def an_app(engine, settings=None, **arguments):
-    """Return an application that never polls, so that a missing wake-up fails the test."""
-    defaults = {"metadata": Base.metadata, "events": [Step, Echo], "durable": True}
+    """Return a service that never polls, so that a missing wake-up fails the test."""
+    return Application.service(GROUP, engine, **_arguments(settings, arguments))
+
+
+def plain_app(engine, settings=None, **arguments):
+    """Like ``an_app``, with the plain constructor's defaults, so it is not durable by default."""
+    return Application(engine, **_arguments(settings, arguments))
+
+
+def _arguments(settings, arguments):
     settings = {"durable.poll-interval": "1h", "outbox.poll-interval": "50ms"} | (settings or {})
-    return Application(engine, settings=settings, **(defaults | arguments))
+    return {"metadata": Base.metadata, "events": [Step, Echo], "settings": settings} | arguments
 
 
 def record(app, session, labels, kind=Step):

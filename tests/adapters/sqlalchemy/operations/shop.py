@@ -7,10 +7,9 @@ import attrs
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, an_app, change
+from tests.adapters.sqlalchemy.durable.service import GROUP, HOUR, TABLES, an_app, change
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events
 
-GROUP = "outbox_message"
 DEAD = DeliveryResult(
     status=DeliveryStatus.FAILED, error="HTTP 503", traceback="in ship\n<b>\x1b[2J", counted=True
 )

@@ -15,16 +15,20 @@ from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from tests.adapters.cli.test_commands import on
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.durable.service import (
+    GROUP,
     HOUR,
+    PLAIN_GROUP,
     TABLES,
     Step,
     an_app,
+    change,
     on_postgresql,
+    plain_app,
     publish,
     states,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP
-from tests.adapters.sqlalchemy.operations.shop import GROUP, RETRY
+from tests.adapters.sqlalchemy.operations.shop import RETRY
 from tests.script import ROOT, child_environment
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
@@ -163,11 +167,11 @@ def test_the_tables_are_created_only_on_request(cli):
     assert "CREATE TABLE durable_queue" in cli("schema --dialect mysql --durable").out
 
 
-def app_that_ships(shop):
+def app_that_ships(shop, settings=None, new_app=an_app):
     class Shipped(DomainEvent, name=SHIP.event_type):
         pass
 
-    app = an_app(shop.engine, events=[Shipped], store=shop.app.store)
+    app = new_app(shop.engine, settings, events=[Shipped], store=shop.app.store, durable=True)
     app.subscriber("ship", event_type=Shipped)(lambda _: None)
     return app
 
@@ -179,7 +183,12 @@ def test_doctor_ignores_the_subscribers_of_another_service(shop):
         renamed = TABLES.subscriptions.c.subscriber + "-bill"
         connection.execute(TABLES.subscriptions.update().where(is_other).values(subscriber=renamed))
     shop.stop_serving(is_other)
-    assert problems(app_that_ships(shop), "deliveries") == ""
+    assert "group 'billing' has subscribers" in problems(app_that_ships(shop), "deliveries")
+    listed = {"durable.served-elsewhere": "billing"}
+    assert problems(app_that_ships(shop, listed), "deliveries") == ""
+    # The plain constructor needs no list, because the groups have no subscriber in common.
+    change(shop.engine, TABLES.subscriptions, ~is_other, consumer_group=PLAIN_GROUP)
+    assert problems(app_that_ships(shop, new_app=plain_app), "deliveries") == ""
 
 
 def test_doctor_reports_what_keeps_subscribers_from_their_events(run, shop):
@@ -189,15 +198,16 @@ def test_doctor_reports_what_keeps_subscribers_from_their_events(run, shop):
     shop.fail("z1", store=shop.store_of("former"))
     shop.stop_serving(TABLES.subscriptions.c.consumer_group == "former")
 
-    renamed, dead, old = problems(app_that_ships(shop), "deliveries").splitlines()
+    group, renamed, dead, old = problems(app_that_ships(shop), "deliveries").splitlines()
 
+    assert "group 'former' has subscribers on this database (ship)" in group
     assert "subscriber ship of group former is left behind" in renamed
     assert "1 dead letter, such as a1: HTTP 503" in dead
     assert "1 pending event, and the oldest" in old
     shop.store.set_probe("ship", RETRY)
     assert "paused by an error: timeout" in run("doctor").out
     found = problems(an_app(shop.engine, durable=False), "deliveries")
-    assert found.startswith("error: subscriber ship of group outbox_message has 2 unfinished")
+    assert found.startswith("error: subscriber ship of group shop has 2 unfinished")
 
 
 @on_postgresql

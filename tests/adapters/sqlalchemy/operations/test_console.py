@@ -1,9 +1,11 @@
 """The console's pages for durable subscribers."""
 
+import pytest
+
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import an_app, states
-from tests.adapters.sqlalchemy.operations.shop import GROUP, RETRY
+from tests.adapters.sqlalchemy.durable.service import GROUP, an_app, plain_app, states
+from tests.adapters.sqlalchemy.operations.shop import RETRY
 from tests.adapters.sqlalchemy.operations.test_missing_worker import miss_heartbeats, store_unsent
 
 SHIP = f"/subscriber?subscriber=ship&consumer_group={GROUP}"
@@ -40,11 +42,12 @@ def test_a_missing_worker_and_the_work_in_the_outbox_are_shown(shop):
     assert "Pending 0 and 2 in the outbox" in text_of(visitor.get(SHIP))
 
 
-def test_only_an_operator_sees_the_name_of_the_service(shop):
-    app = an_app(shop.engine, source="/warehouse", store=shop.app.store)
+@pytest.mark.parametrize(("new_app", "name"), [(an_app, "shop"), (plain_app, "/warehouse")])
+def test_only_an_operator_sees_the_name_of_the_service(new_app, name, shop):
+    app = new_app(shop.engine, source="/warehouse", store=shop.app.store, durable=True)
 
-    assert "/warehouse at 20" in text_of(visitor_of(app).get("/"))
-    assert "warehouse" not in visitor_of(app, auth=lambda _: None).get("/").text
+    assert f"{name} at 20" in text_of(visitor_of(app).get("/"))
+    assert name.lstrip("/") not in visitor_of(app, auth=lambda _: None).get("/").text
 
 
 def test_a_pause_needs_a_token_and_a_writable_console(shop):

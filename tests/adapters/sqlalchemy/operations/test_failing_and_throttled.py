@@ -14,6 +14,7 @@ from pragmatic_ddd_sqlalchemy import rate_limit_table
 from pragmatic_ddd_sqlalchemy.deliveries import failure_streaks
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.durable.service import (
+    GROUP,
     HOUR,
     PATIENCE,
     TABLES,
@@ -33,7 +34,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     finish,
     request_for,
 )
-from tests.adapters.sqlalchemy.operations.shop import DEAD, GROUP, RETRY
+from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
 from tests.waiting import eventually
 
 SHIP_PAGE = f"/subscriber?subscriber=ship&consumer_group={GROUP}"
@@ -211,7 +212,7 @@ def test_ten_failures_in_a_row_reach_status_doctor_and_the_console(shop, cli):
     result = check()
     assert result.code == 1
     assert "failing; consecutive failures: 10" in result.out
-    assert "subscriber ship of group outbox_message has failed 10 times" in problems()[0]
+    assert "subscriber ship of group shop has failed 10 times" in problems()[0]
     visitor = visitor_of(shop.app)
     assert "Failing 10 failures in a row" in text_of(visitor.get("/"))
     assert "superseded by event a10" in text_of(

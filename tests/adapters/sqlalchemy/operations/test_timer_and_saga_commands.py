@@ -4,7 +4,14 @@ import pytest
 
 from pragmatic_ddd_sqlalchemy.operations.doctor import timer_checks
 from tests.adapters.cli.test_commands import on
-from tests.adapters.sqlalchemy.durable.service import TABLES, Echo, Step, an_app, on_every_database
+from tests.adapters.sqlalchemy.durable.service import (
+    TABLES,
+    Echo,
+    Step,
+    an_app,
+    on_every_database,
+    plain_app,
+)
 from tests.adapters.sqlalchemy.durable.workflow import (
     Begun,
     Moved,
@@ -114,7 +121,7 @@ def test_doctor_finds_the_timers_that_cannot_fire(app, monkeypatch):
 
 
 def test_timers_that_the_code_has_left_behind_are_reported(app, new_engine, caplog):
-    plain = an_app(new_engine(), durable=False)
+    plain = plain_app(new_engine())
     with plain:
         assert "has timers" not in caplog.text
     app.recurring("yearly", "0 0 1 7 *", event=Echo(aggregate_id="y", label=""))

@@ -38,9 +38,9 @@ def add_note(event: Step, session: orm.Session) -> None:
     session.add(Note(label=event.label))
 
 
-def service(engine, handler=add_note, **options):
+def service(engine, handler=add_note, settings=None, **options):
     """Return the application; without a handler, its release before the read model."""
-    app = an_app(engine, metadata=Base.metadata, archive=True)
+    app = an_app(engine, settings, metadata=Base.metadata, archive=True)
     app.subscriber("mail", event_type=Step)(lambda _: None)
     if handler is not None:
         app.read_model("journal", tables=[Note], **options)(handler)

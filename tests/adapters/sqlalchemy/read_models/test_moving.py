@@ -5,7 +5,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.moves import ApplicationMoves
-from tests.adapters.sqlalchemy.durable.service import an_app, change, notes, rows
+from tests.adapters.sqlalchemy.durable.service import GROUP, an_app, change, notes, rows
 from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
 from tests.adapters.sqlalchemy.read_models.journal import (
     LONG_AGO,
@@ -22,7 +22,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
 
 @pytest.fixture
 def renamed(new_engine):
-    app = service(new_engine(), handler=None)
+    app = service(new_engine(), handler=None, settings={"durable.served-elsewhere": "hidden"})
     app.read_model("diary", tables=[Note])(add_note)
     yield app
     app.store.close()
@@ -62,14 +62,14 @@ def test_a_merge_keeps_the_events_of_a_name_that_could_not_load(
     run(app, "a1")
     store_live(app, "a2")
     # As after a change of the group, only the new name receives the next event.
-    change_group(database, "outbox_message", "hidden")
+    change_group(database, GROUP, "hidden")
     store_live(renamed, "a3")
     with database.begin() as connection:
         is_copy = TABLES.subscriptions.c.consumer_group == "hidden"
         connection.execute(
             TABLES.subscriptions.delete().where(is_copy).filter_by(subscriber="mail")
         )
-    change_group(database, "hidden", "outbox_message")
+    change_group(database, "hidden", GROUP)
     release = app if is_rolled_back else renamed
     names = ("diary", "journal") if is_rolled_back else ("journal", "diary")
 

@@ -28,6 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     change,
     on_every_database,
     on_servers,
+    plain_app,
     rows,
 )
 from tests.adapters.sqlalchemy.durable.workflow import (
@@ -218,7 +219,9 @@ def test_the_relay_of_another_outbox_leaves_a_timer_alone(app):
 
 @on_servers
 def test_with_change_data_capture_a_fired_event_is_left_to_the_connector(new_engine):
-    app = an_app(new_engine(), broker="kafka://127.0.0.1:1", topic="shop", mode="cdc")
+    app = plain_app(
+        new_engine(), broker="kafka://127.0.0.1:1", topic="shop", mode="cdc", durable=True
+    )
     add(app, "a")
     assert fired(app) == ["a"]
     assert app.store.backlog().unconfirmed == 1

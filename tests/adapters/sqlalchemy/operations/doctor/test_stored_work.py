@@ -15,18 +15,20 @@ from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.durable.fixtures import transactions
 from tests.adapters.sqlalchemy.durable.service import (
+    GROUP,
     HOUR,
     MILLISECOND,
+    PLAIN_GROUP,
     TABLES,
     Echo,
     Step,
     an_app,
     change,
     on_every_database,
+    plain_app,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import events
 from tests.adapters.sqlalchemy.durable.workflow import Begun, a_saga_app, idle, send
-from tests.adapters.sqlalchemy.operations.shop import GROUP
 from tests.waiting import eventually
 
 __all__ = ["transactions"]
@@ -44,8 +46,9 @@ def release(new_engine):
     """Create an application whose subscriber ``ship`` handles ``Step``."""
     apps = []
 
-    def create(elsewhere="", **arguments):
-        app = an_app(new_engine(), {"durable.served-elsewhere": elsewhere}, **arguments)
+    def create(elsewhere="", new_app=an_app, **arguments):
+        settings = {"durable.served-elsewhere": elsewhere}
+        app = new_app(new_engine(), settings, **({"durable": True} | arguments))
         app.subscriber("ship", event_type=Step)(lambda _: None)
         apps.append(app)
         return app
@@ -165,30 +168,30 @@ def test_a_withdrawn_event_is_shown_without_the_code(release, store, database, c
 
 
 def test_a_first_broker_leaves_the_group_of_the_outbox_behind(release, store, database, run):
-    store("a1", name="mail")
+    store("a1", name="mail", group=PLAIN_GROUP)
     store(group="shop")
     keep_serving(database)
-    app = release(**BROKER)
+    app = release(new_app=plain_app, **BROKER)
 
     (finding,) = findings(app)
 
     assert "1 unfinished event" in finding.problem
-    assert f"subscribers move --from-group {GROUP}" in finding.fix
+    assert f"subscribers move --from-group {PLAIN_GROUP}" in finding.fix
     assert run(app, "status --check").code == 1
-    assert findings(release(GROUP, **BROKER)) == []
+    assert findings(release(PLAIN_GROUP, new_app=plain_app, **BROKER)) == []
 
 
 def test_a_group_that_runs_concurrently_is_another_service(release, store, database):
     store("a1", group="billing")
     store(name="bill", group="billing")
-    app = release()
+    app = release(new_app=plain_app)  # a service must list the others in served-elsewhere
     assert len(findings(app)) == 1
 
-    store()
+    store(group=PLAIN_GROUP)
     keep_serving(database)
     assert findings(app) == []
 
-    for stopped in (GROUP, "billing"):
+    for stopped in (PLAIN_GROUP, "billing"):
         keep_serving(database)
         stop_serving(database, SUBSCRIPTION.consumer_group == stopped)
         assert len(findings(app)) == 1

@@ -133,7 +133,7 @@ def test_the_console_shows_the_timeline_before_and_after_an_erasure(shop):
     shop.erase(discard_unfinished=True)
     assert "Erased Archived" in text_of(visitor.get(PAGE))
     for path in ("/message?", "/chain?", "/subscriber/message?subscriber=ship&"):
-        assert visitor.get(f"{path}id=a2&consumer_group=outbox_message").status_code == 200
+        assert visitor.get(f"{path}id=a2&consumer_group=shop").status_code == 200
 
 
 def test_an_aggregate_with_only_a_timer_has_a_timeline(cli, shop):

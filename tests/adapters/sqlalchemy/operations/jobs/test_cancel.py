@@ -31,6 +31,7 @@ from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import JobCancellation
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 from pragmatic_ddd_sqlalchemy.timers.firing import TimerFiring
 from tests.adapters.sqlalchemy.durable.service import (
+    GROUP,
     HOUR,
     PATIENCE,
     TABLES,
@@ -85,11 +86,11 @@ class Service:
         def audit(job: Receipt) -> None:
             self.ran.append(f"audit {job.label}")
 
-        settings = {"durable.poll-interval": "50ms"}
+        settings = {"durable.poll-interval": "50ms", "durable.served-elsewhere": "billing"}
         self.app = an_app(engine, settings, routers=[self.router], events=[Step, Ping])
         self.engine = engine
         self.url = engine.url.render_as_string(hide_password=False)
-        self.deliveries = SqlAlchemyDeliveryStore(transactions, TABLES, "outbox_message", HOUR)
+        self.deliveries = SqlAlchemyDeliveryStore(transactions, TABLES, GROUP, HOUR)
 
     def enqueue(self, *jobs, **schedule):
         with self.app.session() as session, session.begin():

@@ -6,10 +6,9 @@ from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.jobs import search
 from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import HOUR, publish
+from tests.adapters.sqlalchemy.durable.service import GROUP, HOUR, publish
 from tests.adapters.sqlalchemy.durable.store_steps import events
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
-from tests.adapters.sqlalchemy.operations.shop import GROUP
 
 JOB = "shop.send-receipt"
 MAIL = f"subscriber=mail&consumer_group={GROUP}"

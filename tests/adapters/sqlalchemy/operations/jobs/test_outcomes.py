@@ -10,11 +10,11 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import JobOperations, SubscriberOperations
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
-    an_app,
     change,
     on_every_database,
     on_postgresql,
     pass_time,
+    plain_app,
     publish,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events
@@ -122,7 +122,7 @@ def test_only_the_own_group_counts_unless_none_is_given(shop):
 
 def test_a_database_without_the_durable_tables_has_only_the_outbox(new_engine, tmp_path):
     metadata = sa.MetaData()
-    app = an_app(new_engine(f"sqlite:///{tmp_path}/shop.db"), metadata=metadata, durable=False)
+    app = plain_app(new_engine(f"sqlite:///{tmp_path}/shop.db"), metadata=metadata)
     metadata.create_all(app.engine)
     publish(app, "a1")
 

@@ -27,7 +27,9 @@ from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelPhase, start_of
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.sqlalchemy.durable.service import (
+    GROUP,
     HOUR,
+    PLAIN_GROUP,
     TABLES,
     Base,
     Echo,
@@ -37,6 +39,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     on_postgresql,
     pass_time,
+    plain_app,
     publish,
     rows,
 )
@@ -58,7 +61,6 @@ __all__ = ["cli"]
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
-GROUP = "outbox_message"
 RENAME = "rename old new --yes"
 RENAME_SAGA = "rename durable.trip durable.tour --yes"
 BROKER = {"broker": "redis://127.0.0.1:63799", "topic": "shop", "group": "shop"}  # never started
@@ -124,8 +126,8 @@ def store_of(transactions):
 
 @pytest.fixture
 def release(new_engine, request):
-    def create(*names, inbox=False, **arguments):
-        app = an_app(new_engine(), **arguments)
+    def create(*names, inbox=False, new_app=an_app, **arguments):
+        app = new_app(new_engine(), **({"durable": True} | arguments))
         request.addfinalizer(app.store.close)
         for name in names:
             handler = (lambda event, session: None) if inbox else (lambda event: None)
@@ -180,17 +182,19 @@ def test_a_rename_takes_over_the_claims_of_a_stopped_worker(store_of, release, c
 
 @slow_on_servers
 def test_a_move_takes_the_whole_group_and_can_be_undone(store_of, release, command):
-    old = store_of(GROUP, "ship")
+    old = store_of(PLAIN_GROUP, "ship")
     register(old, "mail", is_ordered=False)
     receive(old, "a1 a2")
 
-    result = command(release("ship", **BROKER), f"move --from-group {GROUP} --yes")
+    result = command(
+        release("ship", new_app=plain_app, **BROKER), f"move --from-group {PLAIN_GROUP} --yes"
+    )
 
     assert "includes mail, which --app does not declare" in result.err
     receive(store_of("shop"), "a1 a3")
     with pytest.raises(ConfigurationError, match="subscribers move --from-group shop"):
-        release("ship").start()
-    assert command(release("ship"), "move --from-group shop --yes").code == 0
+        release("ship", new_app=plain_app).start()
+    assert command(release("ship", new_app=plain_app), "move --from-group shop --yes").code == 0
     assert backlog(old, "ship") == ["a1 a2 a3"]
     assert backlog(old, "mail") == ["a1", "a2", "a3"]
 
@@ -220,7 +224,7 @@ def test_dead_letters_delays_pauses_and_dependencies_are_kept(store_of, release,
 @on_every_database
 @pytest.mark.parametrize("is_move", [False, True], ids=["rename", "move"])
 def test_a_retrying_event_keeps_its_due_time(is_move, store_of, release, command, database):
-    old = store_of(GROUP, "old")
+    old = store_of(PLAIN_GROUP if is_move else GROUP, "old")
     receive(old, "a1 a2 b1 b2")
     queues = take(old, "old")
     for queue in queues:
@@ -236,7 +240,7 @@ def test_a_retrying_event_keeps_its_due_time(is_move, store_of, release, command
     before = rows(database, due_times)
 
     if is_move:
-        result = command(release("old", **BROKER), f"move --from-group {GROUP} --yes")
+        result = command(release("old", **BROKER), f"move --from-group {PLAIN_GROUP} --yes")
         store, name = store_of("shop"), "old"
     else:
         result = command(release("new"), RENAME)
@@ -468,7 +472,8 @@ def test_the_old_release_waits_for_a_rename_and_then_fails(store_of, release, da
 def test_the_old_name_can_be_used_again(reason, store_of, release, command, database):
     store_of(GROUP, "old")
     assert command(release("new"), RENAME).code == 0
-    app = release("old", "new") if reason == "both names" else release("old")
+    names = ("old", "new") if reason == "both names" else ("old",)
+    app = release(*names, settings={"durable.served-elsewhere": "other"})
     if reason == "renamed back":
         assert command(app, "rename new old --yes").code == 0
     elif reason == "removed":
@@ -636,7 +641,7 @@ def test_a_merge_repairs_a_saga_that_was_deployed_first(
     assert logs(database) == {"k": "start next", "l": "once"}
 
 
-def add_instance(database, name, status, outbox=GROUP):
+def add_instance(database, name, status, outbox="outbox_message"):
     insert(
         database,
         TABLES.sagas,
