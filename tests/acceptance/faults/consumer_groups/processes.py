@@ -100,7 +100,8 @@ class Processes:
 
     def _application(self, **arguments: Any) -> Application[sa.Engine]:  # noqa: ANN401  # forwarded
         logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", force=True)
-        return Application(
+        return Application.service(
+            "shop",
             sa.create_engine(self.database_url),
             metadata=sa.MetaData(),
             events=[Numbered],

@@ -18,7 +18,7 @@ from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.brokers.topics import group_of
 from tests.acceptance.faults.children import Child
 from tests.acceptance.faults.durable.run import Run
-from tests.acceptance.faults.durable.scenarios import SCENARIOS
+from tests.acceptance.faults.durable.scenarios import SCENARIOS, WITH_PLAIN_CONSTRUCTOR
 from tests.acceptance.faults.durable.verdict import VIOLATIONS
 from tests.acceptance.faults.durable.worker import Worker
 from tests.databases import own_database
@@ -59,13 +59,15 @@ RunCase = Callable[[Case, Path], dict[str, Any]]
 
 
 def fault_cases(*, quick: bool) -> list[Case]:
-    """Return every combination or, if ``quick``, two to four for each scenario."""
+    """Return every combination or, if ``quick``, one to four for each scenario."""
     cases: list[Case] = []
     for number, scenario in enumerate(SCENARIOS):
         # Without a broker, the suspended process would also be the relay; see ``stale_owner``.
         brokers = ["redis"] if scenario.startswith("suspend") else ["redis", LOCAL]
         if scenario == "bulks":  # only without a broker does a worker have a relay
             chosen = list(itertools.product(("postgresql", "mariadb"), STYLES, [LOCAL]))
+        elif quick and scenario == "kill_plain_constructor":  # it differs most on SQLite
+            chosen = [("sqlite", "sync", LOCAL)]
         elif quick:
             chosen = [
                 (DATABASES[(number + turn) % 3], STYLES[(number + turn) % 2], brokers[-turn])
@@ -170,6 +172,7 @@ def _run(case: Case, folder: Path) -> dict[str, Any]:
             folder=folder,
             is_async=case.style == "async",
             roles="write,relay,consume" if over is None else "consume",
+            is_plain=case.scenario in WITH_PLAIN_CONSTRUCTOR,
         )
         run = Run(worker, _PATIENCE_SECONDS + (0 if over is None else over.takeover_seconds))
         stack.callback(run.close)

@@ -11,7 +11,6 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, SubscriberOperations
 from tests.acceptance.faults.children import Child
 from tests.acceptance.faults.durable import shop
@@ -39,9 +38,7 @@ class Run(Supervisor):
         self._expected: set[Call] = set()
         self._overdue: set[Call] = set()
         self._step = 0
-        self._app = Application(
-            self.engine, metadata=shop.Base.metadata, events=shop.EVENTS, roles=[]
-        )
+        self._app = worker.new_application(self.engine, events=shop.EVENTS, roles=[])
         shop.Base.metadata.create_all(self.engine)
         with self._app.session() as session, session.begin():
             for number in range(ORDERS):
@@ -126,10 +123,21 @@ class Run(Supervisor):
             self.wait(self._is_complete, "all calls and empty queues")
         except TimeoutError as error:
             self.problems.append(str(error))
+        self._check_journal_mode()
         journal = self._journal()
         optional = {one._replace(subscriber="retired") for one in self._expected}
         counts = judge(journal, expected=self._expected, optional=optional, overdue=self._overdue)
         return {"calls": len(journal), **counts, "problems": self.problems}
+
+    def _check_journal_mode(self) -> None:
+        """One prepared engine would switch the file to WAL, and hide how a service locks it."""
+        if self.engine.name != "sqlite":
+            return
+        expected = "wal" if self.worker.is_plain else "delete"
+        with self.engine.connect() as connection:
+            mode = connection.exec_driver_sql("PRAGMA journal_mode").scalar_one()
+        if mode != expected:
+            self.problems.append(f"expected SQLite's journal mode {expected}, got {mode}")
 
     def _is_complete(self) -> bool:
         unfinished = shop.TABLES.deliveries.c.seq.is_not(None)

@@ -50,7 +50,7 @@ def _poison(run: Run) -> None:
 
 
 def _suspend(point: str, run: Run) -> None:
-    """Only the queues of open handler transactions may wait; on SQLite, a writer blocks all."""
+    """Only the queues of open handler transactions may wait; on SQLite, any lock blocks all."""
     victim = run.start(trap=Trap(point=point, nth=2, signal=signal.SIGSTOP))
     _write_until(run, victim.has_stopped, point)
     if _is_write_locked(run):
@@ -136,9 +136,9 @@ def _write_until(run: Run, is_reached: Callable[[], bool], point: str) -> None:
 
 
 @contextlib.contextmanager
-def _write_lock(run: Run, timeout: float) -> Iterator[None]:
+def _write_lock(run: Run, timeout: float, mode: str = "IMMEDIATE") -> Iterator[None]:
     with contextlib.closing(sqlite3.connect(str(run.engine.url.database), timeout)) as connection:
-        connection.execute("BEGIN IMMEDIATE")
+        connection.execute(f"BEGIN {mode}")
         yield
 
 
@@ -146,7 +146,8 @@ def _is_write_locked(run: Run) -> bool:
     if run.engine.name != "sqlite":
         return False
     try:
-        with _write_lock(run, 1):
+        # Without WAL, a suspended reader blocks every commit too.
+        with _write_lock(run, 1, "EXCLUSIVE"):
             return False
     except sqlite3.OperationalError:
         return True
@@ -161,4 +162,7 @@ SCENARIOS: dict[str, Callable[[Run], None]] = {
     **{f"kill_{point}": functools.partial(_kill, point) for point in _KILL_POINTS},
     "mixed_releases": mixed_releases,
     "bulks": bulks,
+    "kill_plain_constructor": functools.partial(_kill, "before_single_commit"),
 }
+# The workers of 0.6.0 use the plain constructor, and the current ones must share their group.
+WITH_PLAIN_CONSTRUCTOR = ("kill_plain_constructor", "mixed_releases", "bulks")

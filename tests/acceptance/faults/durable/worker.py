@@ -18,13 +18,12 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 from sqlalchemy import orm
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.util.concurrency import await_only, in_greenlet
 
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd_app import Application, Retry
-from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.acceptance.brokers.catalogue import broker
@@ -57,6 +56,7 @@ class Worker:
     Attributes:
         broker: A name from ``tests/acceptance/brokers``, or ``None``.
         release: ``old`` has the subscriber ``retired``, and ``new`` has those in ``ADDED``.
+        is_plain: Whether it uses the plain constructor instead of ``Application.service``.
         is_gated: Whether it connects through a gate or, on SQLite, waits briefly for a lock.
         has_poison: Whether the call ``POISON`` kills it.
     """
@@ -68,6 +68,7 @@ class Worker:
     is_async: bool
     roles: str
     release: str = ""
+    is_plain: bool = False
     is_gated: bool = False
     has_poison: bool = False
     trap: Trap | None = None
@@ -90,6 +91,16 @@ class Worker:
             self._subscribe(app, name, event_type, batch_size=20)
         run_until_stopped(app, self.folder, roles=self.roles)
 
+    def new_application(
+        self,
+        engine: sa.Engine | AsyncEngine,
+        **arguments: Any,  # noqa: ANN401  # those of Application
+    ) -> Application[Any]:
+        """Create an application without subscribers, as all processes of the run do."""
+        if self.is_plain:
+            return Application(engine, metadata=shop.Base.metadata, durable=True, **arguments)
+        return Application.service("shop", engine, metadata=shop.Base.metadata, **arguments)
+
     def _application(self) -> Application[Any]:
         url = sa.make_url(self.database_url)
         backend = url.get_backend_name()
@@ -100,10 +111,8 @@ class Worker:
         if self.is_async:
             url = async_url(url)
         create: Callable[..., Any] = create_async_engine if self.is_async else sa.create_engine
-        engine = create(url)
-        if self.is_gated and backend == "sqlite":
-            inner = engine.sync_engine if self.is_async else engine
-            make_sqlite_safe(inner, busy_timeout=dt.timedelta(seconds=1))
+        waits_briefly = self.is_gated and backend == "sqlite"
+        engine = create(url, connect_args={"timeout": 1} if waits_briefly else {})
         settings, arguments = {**_SETTINGS, **self.settings}, dict[str, Any]()
         if self.broker is None:
             settings |= {
@@ -116,11 +125,9 @@ class Worker:
             settings |= over.settings
             settings["event.topic.durable.audited"] = f"{self.topic}-audit"
             arguments = {"broker": over.url, "topic": self.topic, "group": group_of(self.topic)}
-        return Application(
+        return self.new_application(
             engine,
-            metadata=shop.Base.metadata,
             events=shop.EVENTS if self.release == "new" else [shop.Changed, shop.Invoiced],
-            durable=True,
             roles=self.roles,
             settings=settings,
             **arguments,

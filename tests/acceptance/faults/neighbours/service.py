@@ -74,12 +74,12 @@ def create_application(
     healthy.without_session("ordered_plain", shop.Changed, _EVENT_SECONDS, is_async=not is_async)
     bad_jobs = BadJobs(router, folder, healthy.running, is_async=is_async)
     getattr(bad_jobs, scenario)()
-    return Application(
+    return Application.service(
+        "shop",
         engine,
         metadata=shop.Base.metadata,
         events=[shop.Changed],
         routers=[router],
-        durable=True,
         roles=[],  # `run` takes its own
         settings=_SETTINGS,
     )

@@ -88,8 +88,11 @@ class Service:
 
     def application(self) -> Application[Any]:
         url = sa.make_url(self.database_url)
-        # On SQLite, a renewal can wait for the write lock for seconds.
-        lease = "10s" if url.get_backend_name() == "sqlite" else "4s"
+        # On SQLite, the run's processes can wait for the lock for longer than the driver's 5 s.
+        is_sqlite = url.get_backend_name() == "sqlite"
+        lease = "10s" if is_sqlite else "4s"
+        if is_sqlite:
+            url = url.update_query_dict({"timeout": "30"})
         arguments: dict[str, Any] = {}
         if self.topic is not None:
             arguments = {
@@ -97,11 +100,11 @@ class Service:
                 "topic": self.topic,
                 "group": group_of(self.topic),
             }
-        app = Application(
+        app = Application.service(
+            "shop",
             create_async_engine(async_url(url)) if self.is_async else sa.create_engine(url),
             metadata=Base.metadata,
             events=[Changed],
-            durable=True,
             archive=True,
             roles=[],  # a worker passes its own when it starts
             settings=_SETTINGS | {"durable.lease": lease},

@@ -135,11 +135,11 @@ class LocalService:
         (self.folder / CUT_OFF_REQUESTED).rename(self.folder / CUT_OFF_DONE)
 
     def _application(self, roles: str) -> Application[Any]:
-        app = Application(
+        app = Application.service(
+            "shop",
             sa.create_engine(self.database_url),
             metadata=Base.metadata,
             events=[Paid, SendReceipt, ReminderDue, SendNewsletter],
-            durable=True,
             roles=roles,
         )
 

@@ -103,14 +103,14 @@ class Service:
 
     def _application(self, *, is_async: bool) -> Application[Any]:
         url = sa.make_url(self.database_url)
-        app = Application(
+        app = Application.service(
+            "shop",
             create_async_engine(async_url(url)) if is_async else sa.create_engine(url),
             metadata=Base.metadata,
             events=[Changed],
             broker=self.broker_url,
             topic=self.topic,
             group=f"{self.topic}-journal",
-            durable=True,
             roles="write",  # a worker passes its own when it starts
             settings={"rocketmq.sender": "builtin"},
         )
