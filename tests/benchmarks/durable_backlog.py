@@ -87,7 +87,7 @@ class _Backlog:
     _runnable: int = 0
 
     def __attrs_post_init__(self) -> None:
-        app, metadata = application(self.engine, durable=True)
+        app, metadata = application(self.engine)
         subscribe(app, Effects(self.engine), delay=dt.timedelta(days=1))  # it stays pending
         metadata.create_all(self.engine)
         with app:
@@ -141,7 +141,7 @@ class _Backlog:
 def _handle(url: sa.URL, count: int) -> tuple[float, float]:
     """Return the events per second, and this process's peak resident memory in MiB."""
     effects = Effects(sa.create_engine(url))
-    app, _ = application(effects.engine, durable=True)
+    app, _ = application(effects.engine)
     subscribe(app, effects, batch_size=BATCH_SIZE)
     effects.expect(count)
     started = time.perf_counter()

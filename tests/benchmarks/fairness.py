@@ -141,7 +141,7 @@ def _application(
     url: sa.URL, handler: Callable[..., None], fair_by: str | None
 ) -> Application[sa.Engine]:
     engine = sa.create_engine(url)
-    app = Application(engine, metadata=sa.MetaData(), events=[InvoiceIssued], durable=True)
+    app = Application.service("shop", engine, metadata=sa.MetaData(), events=[InvoiceIssued])
     app.subscriber("mail", concurrency=_CONCURRENCY, retry=_RETRY, fair_by=fair_by)(handler)
     return app
 
@@ -151,11 +151,11 @@ def _deliveries(database: str) -> Iterator[tuple[sa.URL, _Store]]:
     """Create the tables. Yield their URL, and a function that stores deliveries in them."""
     with own_schema(database) as engine:
         metadata = sa.MetaData()
-        app = Application(engine, metadata=metadata, events=[InvoiceIssued], durable=True)
+        app = Application.service("shop", engine, metadata=metadata, events=[InvoiceIssued])
         metadata.create_all(engine)
         tables = durable_tables(metadata)
         transactions = DeliveryTransactions(engine, tables, _LEASE)
-        deliveries = SqlAlchemyDeliveryStore(transactions, tables, app.store.table.name, _LEASE)
+        deliveries = SqlAlchemyDeliveryStore(transactions, tables, app.service_name, _LEASE)
         deliveries.register([Registration(subscriber="mail", event_type=InvoiceIssued.event_type)])
 
         def received(aggregate_id: str) -> ReceivedEvent:

@@ -65,13 +65,15 @@ def sample(name: str, subscriber: _Subscriber, *, quick: bool) -> tuple[list[flo
         with database.engine.begin() as connection:
             rows = [{"id": one, "version": 1, "steps": 0} for one in ids]
             connection.execute(database.orders.insert(), rows)
-        app = Application(
+        app = Application.service(
+            "shop",
             database.engine,
             metadata=sa.MetaData(),
             events=[OrderChanged],
             store=SqlAlchemyOutboxStore(database.engine, database.outbox, separate_pool=True),
             event_manager=event_manager(name, attrs.evolve(lane, group=None)),
             roles=["write", "relay"],
+            durable=False,  # this database has only the outbox table
         )
         _next_report(reports)
         with app:
@@ -145,7 +147,8 @@ def _application(
 ) -> Application:
     """Call the handler from a durable subscriber, or from one with the inbox."""
     engine, metadata = sa.create_engine(url), sa.MetaData()
-    app = Application(
+    app = Application.service(
+        "shop",
         engine,
         metadata=metadata,
         events=[OrderChanged],

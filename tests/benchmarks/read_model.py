@@ -49,7 +49,7 @@ def fill_archive(app, events):
 def measure(engine, events):
     metadata = sa.MetaData()
     batches = sa.Table("batches", metadata, sa.Column("size", sa.Integer))
-    app = Application(engine, metadata=metadata, events=[Step, Echo], durable=True, archive=True)
+    app = Application.service("shop", engine, metadata=metadata, events=[Step, Echo], archive=True)
     latencies = {}
     phase_starts = {}
 

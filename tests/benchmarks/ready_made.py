@@ -81,12 +81,14 @@ def _counter(expected=0):
 
 def _application(database, engine, manager, **options):
     store = SqlAlchemyOutboxStore(engine, database.outbox, separate_pool=True)
-    return Application(
+    return Application.service(
+        "shop",
         engine,
         metadata=sa.MetaData(),
         events=[OrderChanged],
         store=store,
         event_manager=manager,
+        durable=False,  # like the outbox that is wired by hand
         **options,
     )
 

@@ -68,7 +68,7 @@ class _Shop:
         self.admin = sa.create_engine(url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
         self.engine = sa.create_engine(url.update_query_dict({"application_name": "shop"}))
         self.tables = durable_tables(metadata)
-        self.app = Application(self.engine, metadata=metadata, events=[OrderNoted], durable=True)
+        self.app = Application.service("shop", self.engine, metadata=metadata, events=[OrderNoted])
         self.subscribers = [f"subscriber-{number}" for number in range(subscribers)]
         self.events = 0
         self._commits = threading.Semaphore(0)

@@ -188,7 +188,7 @@ def variant(stack: ExitStack, workload: Workload, *, threads: int = 1, **options
 
 def application(engine: sa.Engine, **arguments: object) -> tuple[Application, sa.MetaData]:
     metadata = sa.MetaData()
-    app = Application(engine, metadata=metadata, events=[OrderChanged], **arguments)
+    app = Application.service("shop", engine, metadata=metadata, events=[OrderChanged], **arguments)
     return app, metadata
 
 

@@ -1,6 +1,6 @@
 """How late and how fast timers fire, and what future timers cost the relay.
 
-A running ``Application(durable=True)`` publishes to a no-op event manager. SQL fills the timer
+A running ``Application.service`` publishes to a no-op event manager. SQL fills the timer
 table with copies of one timer that the library has stored. PostgreSQL must use this host's clock.
 """
 
@@ -121,7 +121,7 @@ def future(count: int, *, rows: int, rounds: int) -> Findings:
 def _database() -> Iterator[BenchDatabase]:
     """Yield a schema with the application's empty tables, and one timer in ``template``."""
     with own_schema("postgresql") as engine:
-        app, metadata = application(engine, durable=True, roles=[])
+        app, metadata = application(engine, roles=[])
         metadata.create_all(engine)
         event = OrderChanged(aggregate_id="template", step=0)
         with app, app.session() as session, session.begin():
@@ -146,7 +146,7 @@ def _fill(database: BenchDatabase, count: int, *, first: float, step: float) -> 
 def _publish(database: BenchDatabase, count: int) -> dict[str, float]:
     """Run until this many aggregates have published one event each, and return their times."""
     publisher = _Publisher(count)
-    app, _ = application(database.engine, durable=True, event_manager=publisher)
+    app, _ = application(database.engine, event_manager=publisher)
     with app:
         publisher.done.wait(_TIMEOUT_SECONDS)
     times, calls = dict(publisher.calls), len(publisher.calls)

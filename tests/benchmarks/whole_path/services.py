@@ -175,18 +175,18 @@ class Floor(Service):
 
 
 class Durable(Service):
-    """``Application(durable=True)`` with its default settings."""
+    """``Application.service`` with its default settings."""
 
     order_class = Order
     event_class: type[DomainEvent] = Changed
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
-        self.app = Application(
+        self.app = Application.service(
+            "shop",
             self.engine,
             metadata=Base.metadata,
             events=[self.event_class],
-            durable=True,
             **setup.arguments,
         )
         self.sessions = self.app.session
