@@ -19,7 +19,7 @@ COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --
 # as unpinned and fails as soon as a newer "coverage" is released.
 INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes -r
 GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-compression rocketmq-grpc sqlalchemy testing)
-SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES)) $(if $(PHASE),--phase=$(PHASE)) $(PARTS)
+SUITES = $(BIN)/python -m tests.tooling.suites $(if $(CORES),--cores=$(CORES)) $(if $(PHASE),--phase=$(PHASE)) $(PARTS)
 # `make test` includes the extended tests of named PARTS. With both goals, it schedules all tests
 # in one run, so that each suite is collected once and starts its disposable servers once.
 WITH_EXTENDED = $(PARTS)$(filter test-extended,$(MAKECMDGOALS))
@@ -56,16 +56,16 @@ test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests in
 	$(if $(PARTS),,$(MAKE) test-mysql)
 
 test-mysql: $(READY) ## Run the MariaDB tests on MySQL 8.4 (needs micromamba); QUICK=1, MYSQL=8.0
-	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.on_mysql $(if $(QUICK),$(QUICK_MYSQL_TESTS))
+	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.tooling.on_mysql $(if $(QUICK),$(QUICK_MYSQL_TESTS))
 
 check: $(READY) ## Check lint, formatting, types, import rules, the references in tests and installed dependencies
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
-	$(BIN)/python -m tests.references
+	$(BIN)/python -m tests.tooling.references
 	$(BIN)/mypy
 	PYRIGHT_PYTHON_IGNORE_WARNINGS=1 $(BIN)/pyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports --no-cache
-	$(BIN)/python -m tests.database_names
+	$(BIN)/python -m tests.tooling.database_names
 	$(BIN)/python -m pip check
 
 format: $(READY) ## Format the code and apply the safe fixes

@@ -14,16 +14,16 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests import servers
-from tests.extended import is_implicitly_extended, require_marker_for_interpreters
-from tests.redundant_variants import is_redundant
+from tests.support import servers
+from tests.tooling.extended import is_implicitly_extended, require_marker_for_interpreters
+from tests.tooling.redundant_variants import is_redundant
 
 _ROOT = Path(__file__).parent.parent
 _BUILD = _ROOT / "build"
 _GRPC_TESTS = Path(__file__).parent / "adapters" / "rocketmq_grpc"
 _HAS_GRPC_CLIENT = any(importlib.metadata.distributions(name="rocketmq-python-client"))
 
-pytest.register_assert_rewrite("pragmatic_ddd.testing", "tests.foreign_topics")
+pytest.register_assert_rewrite("pragmatic_ddd.testing", "tests.broker_suites.foreign_topics")
 
 # By default, Hypothesis fails a test if one example takes 200 ms, as it may on a loaded machine.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -17,8 +17,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_app import RateLimit
 from tests.adapters.sqlalchemy.durable.service import Step, an_app
-from tests.databases import own_database
-from tests.waiting import eventually
+from tests.support.databases import own_database
+from tests.support.waiting import eventually
 
 WORKERS = 3
 MIN_SHARE = 0.9

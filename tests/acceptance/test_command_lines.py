@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.acceptance.guards.guard import Guard
-from tests.script import ROOT, child_environment
+from tests.support.script import ROOT, child_environment
 
 _PROGRAMS = ("cdc", "e2e", "faults", "guards", "once", "soak")
 _TIMEOUT_SECONDS = 40

@@ -12,7 +12,7 @@ from tests.acceptance.faults.durable.verdict import (
     judge_calls_without_session,
 )
 from tests.acceptance.faults.rules import broken_rules
-from tests.script import run_program
+from tests.support.script import run_program
 
 _PROGRAMS = "tests.acceptance.programs.durable_verdict"
 

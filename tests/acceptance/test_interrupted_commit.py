@@ -3,7 +3,7 @@
 import pytest
 
 from tests.acceptance.faults.interrupted_commit import run_on
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE)

@@ -6,7 +6,7 @@ import pytest
 
 from pragmatic_ddd_app import RateLimit
 from tests.acceptance.rate_limit import highest_count, measure
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 # A long period lets a call start long after its turn, as it does on a slow machine.
 LIMIT = RateLimit(30, per=dt.timedelta(seconds=5), burst=15)

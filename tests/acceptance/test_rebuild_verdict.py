@@ -6,7 +6,7 @@ import pytest
 
 from tests.acceptance.faults.rebuild.processes import FAILPOINTS
 from tests.acceptance.faults.rules import broken_rules
-from tests.script import run_program
+from tests.support.script import run_program
 
 _PROGRAMS = "tests.acceptance.programs.rebuild_verdict"
 

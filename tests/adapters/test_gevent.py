@@ -4,8 +4,8 @@ import pytest
 
 from tests.adapters.rabbitmq.space import a_space
 from tests.adapters.redis.shop import a_client, forget, unique
-from tests.databases import own_database
-from tests.script import run_program
+from tests.support.databases import own_database
+from tests.support.script import run_program
 
 pytestmark = pytest.mark.extended
 

@@ -25,7 +25,7 @@ from tests.benchmarks.database_work import Work, WorkMeter
 from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn, percentile
-from tests.script import ROOT
+from tests.support.script import ROOT
 
 _FOLDER = ROOT / "build" / "bench-cdc"
 _COMMITS_PER_SECOND = 100

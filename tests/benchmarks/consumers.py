@@ -22,7 +22,6 @@ from sqlalchemy.orm import Session, sessionmaker
 from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
-from tests import servers
 from tests.benchmarks.broker_process import measure_each, report
 from tests.benchmarks.databases import BenchError, server_options
 from tests.benchmarks.findings import Findings
@@ -31,7 +30,8 @@ from tests.benchmarks.measurement import Contender, in_turn
 from tests.benchmarks.orders import OrderChanged
 from tests.benchmarks.topics import bench_topic, event_manager, publish, stored_message
 from tests.benchmarks.verification import Step, check_delivered
-from tests.inboxes import InboxDatabase, inbox_database
+from tests.support import servers
+from tests.support.inboxes import InboxDatabase, inbox_database
 
 _AGGREGATES = 200
 _TIMEOUT_SECONDS = 120

@@ -16,7 +16,6 @@ from faststream import AckPolicy
 from faststream.kafka import KafkaBroker
 from sqlalchemy.orm import Session
 
-from tests import servers
 from tests.benchmarks import durable
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Contender, in_turn
@@ -30,6 +29,7 @@ from tests.benchmarks.subscribers import (
     new_rounds,
     variant,
 )
+from tests.support import servers
 
 _INBOX = "CREATE TABLE inbox (message_id text PRIMARY KEY, handled_at timestamptz DEFAULT now())"
 _MARK = """INSERT INTO inbox (message_id) SELECT unnest(CAST(%(ids)s AS text[]))

@@ -28,7 +28,7 @@ from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Contender, in_turn, percentile
 from tests.benchmarks.orders import Order
 from tests.benchmarks.publisher import NoPublisher
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 _BLOCK = 20
 _SLEEP_SECONDS = 0.001

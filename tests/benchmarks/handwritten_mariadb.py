@@ -14,9 +14,9 @@ import attrs
 import pymysql
 import sqlalchemy as sa
 
-from tests import servers
 from tests.benchmarks.databases import BenchDatabase
 from tests.benchmarks.handwritten_postgresql import message_of, publish
+from tests.support import servers
 
 _Confirmed = Sequence[tuple[int, str]]
 

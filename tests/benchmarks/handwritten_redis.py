@@ -7,8 +7,8 @@ from typing import Any, Self
 import attrs
 import redis
 
-from tests import servers
 from tests.benchmarks.handwritten_attributes import Sendable, attributes_by_hand
+from tests.support import servers
 
 
 @attrs.frozen(kw_only=True)

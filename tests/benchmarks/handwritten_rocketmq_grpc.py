@@ -6,8 +6,8 @@ from typing import Any, Self
 
 import attrs
 
-from tests import servers
 from tests.benchmarks.handwritten_attributes import Sendable, attributes_by_hand
+from tests.support import servers
 
 _PATIENCE_SECONDS = 30
 

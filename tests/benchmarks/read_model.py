@@ -16,7 +16,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd_app import Application
 from tests.adapters.sqlalchemy.durable.service import Echo, Step
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 EVENTS_PER_AGGREGATE = 5
 PROBE_SECONDS = 0.1

@@ -31,7 +31,7 @@ from tests.benchmarks.table import show
 from tests.services.port import Port
 from tests.services.postgresql import PostgreSql
 from tests.services.service import Service
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 _EVENT_NAME = "bench.order.noted"
 _NOTE = "x" * 176  # makes a payload of 400 bytes

@@ -3,8 +3,8 @@
 import pytest
 import sqlalchemy as sa
 
-from tests import servers
 from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser, PostgresqlParser
+from tests.support import servers
 
 
 def counts_of_a_transaction(url, new_parser, **connect_args: object):

@@ -16,11 +16,11 @@ import pytest
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.errors import EventPublishError
-from tests import servers, waiting
 from tests.compat.sample import SERIALIZER, Billed
 from tests.services import admin, remoting
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_messages import stored_messages
+from tests.support import servers, waiting
 
 _TIMEOUT_SECONDS = 90
 

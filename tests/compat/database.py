@@ -8,7 +8,7 @@ from pathlib import Path
 import sqlalchemy as sa
 
 from tests.compat.application import ACCOUNTS, OUTBOX
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 
 @contextmanager

@@ -7,10 +7,10 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd_app import Application
-from tests import servers
 from tests.compat.application import Account, bill
 from tests.compat.brokers import Redis, eventually
 from tests.compat.sample import Billed
+from tests.support import servers
 
 
 class Service(ExitStack):

@@ -6,7 +6,7 @@ import sqlalchemy as sa
 from tests.compat.database import dump, restored
 from tests.compat.sample import released
 from tests.compat.service import Service, purge
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 
 @pytest.mark.service("redis")

@@ -7,7 +7,7 @@ from tests.compat.burst import mail_service
 from tests.compat.database import restored
 from tests.compat.history import run
 from tests.compat.sample import billed, released, releases_since
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE)

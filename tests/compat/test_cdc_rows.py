@@ -11,7 +11,7 @@ from tests.compat.application import OUTBOX, Application
 from tests.compat.database import restored
 from tests.compat.sample import billed, released
 from tests.compat.service import purge
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 _ARCHIVE = outbox_archive_table(sa.MetaData())
 

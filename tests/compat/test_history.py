@@ -6,7 +6,7 @@ import sqlalchemy as sa
 from tests.compat.database import restored
 from tests.compat.history import JOURNAL, journal_service, run
 from tests.compat.sample import billed, released, releases_since
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE)

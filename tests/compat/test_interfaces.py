@@ -4,7 +4,7 @@ import pytest
 
 from tests.compat.interfaces import from_text, incompatibilities, interfaces, packages_of
 from tests.compat.sample import RELEASED, RELEASES
-from tests.script import ROOT
+from tests.support.script import ROOT
 
 
 @pytest.mark.parametrize("release", RELEASES)

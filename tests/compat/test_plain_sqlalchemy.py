@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.script import run_program
+from tests.support.script import run_program
 
 
 @pytest.mark.extended

@@ -9,7 +9,7 @@ from pragmatic_ddd_sqlalchemy import validate_schema
 from tests.compat.application import OUTBOX, Application
 from tests.compat.database import restored
 from tests.compat.sample import HEADERS, RELEASES, billed, released
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 
 @pytest.fixture(params=RELEASES)

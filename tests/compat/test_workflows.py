@@ -11,7 +11,7 @@ from tests.compat.brokers import eventually
 from tests.compat.database import restored
 from tests.compat.sample import RELEASED, RELEASES, SERIALIZER, billed, released
 from tests.compat.workflow import Base, Workflow
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 pytestmark = pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.3.0") :])
 

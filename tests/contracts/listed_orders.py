@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.testing.projection_materializer import ListedOrder
 from pragmatic_ddd_sqlalchemy import SqlAlchemyProjectionMaterializer
-from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
 
 _metadata = sa.MetaData()
 listed_order = sa.Table(

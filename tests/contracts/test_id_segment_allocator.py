@@ -10,7 +10,7 @@ from pragmatic_ddd.ports.identifiers import IIdSegmentAllocator
 from pragmatic_ddd.testing.id_segment_allocator import FIRST_IDS, IdSegmentAllocatorContract
 from pragmatic_ddd_local import InMemorySegmentAllocator
 from pragmatic_ddd_sqlalchemy import SqlAlchemySegmentAllocator, id_segment_table
-from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
 
 
 class TestInMemory(IdSegmentAllocatorContract):

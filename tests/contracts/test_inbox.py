@@ -29,8 +29,8 @@ from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyUnitsOfWork,
     SqlAlchemyWatermarkInbox,
 )
-from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
-from tests.inboxes import InboxDatabase, InboxGround, inbox_database
+from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.inboxes import InboxDatabase, InboxGround, inbox_database
 
 
 @attrs.define(eq=False)

@@ -18,8 +18,8 @@ from pragmatic_ddd.application.inbox import (
 from pragmatic_ddd.errors import ConcurrencyError, EventGapError
 from pragmatic_ddd_local import InMemoryInboxCache, InMemoryWatermarkInbox
 from tests.adapters.sqlalchemy.outboxes import engine_of
-from tests.databases import EVERY_DATABASE, mariadb_engine, postgresql_engine
-from tests.inboxes import inbox_database
+from tests.support.databases import EVERY_DATABASE, mariadb_engine, postgresql_engine
+from tests.support.inboxes import inbox_database
 from tests.unit.application.inbox.stories import brought, history, paid, redriven
 
 

@@ -14,7 +14,7 @@ from pragmatic_ddd.testing.outbox_store import OutboxStoreContract
 from pragmatic_ddd_local import InMemoryOutboxStore
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.databases import (
+from tests.support.databases import (
     READ_COMMITTED,
     OutboxDatabase,
     mariadb_engine,

@@ -20,7 +20,7 @@ from pragmatic_ddd.testing.read_model_resynchronizer import (
     ReadModelResynchronizerContract,
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyProjectionMaterializer, make_sqlite_safe
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 _TEACUP = OrderedItem(sku="teacup", quantity=1, unit_price=Money.of("12.50 EUR"))
 

@@ -13,7 +13,7 @@ from pragmatic_ddd.ports import IRepository
 from pragmatic_ddd.testing.repository import InTransaction, RepositoryContract, Wallet
 from pragmatic_ddd_local import InMemoryRepository, InMemoryTransactionOperations
 from pragmatic_ddd_sqlalchemy import Repository
-from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
 
 T = TypeVar("T")
 

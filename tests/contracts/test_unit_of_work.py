@@ -25,7 +25,7 @@ from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import outbox_table
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitsOfWork
-from tests import servers
+from tests.support import servers
 
 # Test runs that share a server do not share tables.
 _PREFIX = f"c{uuid.uuid4().hex[:8]}"

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.script import ROOT
+from tests.support.script import ROOT
 
 PAGE = ROOT / "docs" / "explanation" / "architecture.md"
 

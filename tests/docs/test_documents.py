@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests import servers
 from tests.docs.forked_pages import PRELOADED, run_in_fork
 from tests.docs.page import UNEXPECTED_WARNING, program, python_blocks
-from tests.script import child_environment
+from tests.support import servers
+from tests.support.script import child_environment
 
 _ROOT = Path(__file__).parent.parent.parent
 _READMES = [_ROOT / "README.md", _ROOT / "README.zh-CN.md"]

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import servers
 from tests.docs.page import python_blocks
-from tests.script import run_program
+from tests.support import servers
+from tests.support.script import run_program
 
 _TUTORIAL = Path(__file__).parents[2] / "docs/tutorial"
 

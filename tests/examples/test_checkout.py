@@ -17,7 +17,7 @@ from examples.checkout.orders.domain import Order
 from examples.checkout.orders.infrastructure.order_repository import SqlAlchemyOrderRepository
 from examples.checkout.orders.infrastructure.tables import shop_checkout
 from examples.checkout.settings import Settings
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 with warnings.catch_warnings(action="ignore"):  # newer versions of Starlette prefer httpx2
     from fastapi.testclient import TestClient

@@ -17,8 +17,8 @@ import sqlalchemy as sa
 
 from examples.checkout.composition_root import ROUTERS
 from examples.checkout.database import metadata
-from tests import script, servers
 from tests.acceptance.brokers.catalogue import broker
+from tests.support import script, servers
 
 TIMEOUT_SECONDS = 90
 EVERY_BROKER = [

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import servers
 from tests.docs.page import program
-from tests.script import ROOT, child_environment
+from tests.support import servers
+from tests.support.script import ROOT, child_environment
 
 _EXAMPLE = ROOT / "examples" / "wire_with_punq.py"
 _PACKED = r"packed order-[0-9a-f]{8}"

@@ -13,10 +13,10 @@ from pathlib import Path
 import attrs
 
 from pragmatic_ddd import DomainEvent
-from tests import servers
 from tests.services import debian, maven
 from tests.services.folder import STATE, exclusive, make_whole
 from tests.services.java import java
+from tests.support import servers
 
 ZONE = "Asia/Shanghai"
 _ARTIFACTS = [

@@ -8,7 +8,7 @@ from tests.services import remoting
 from tests.services.port import Port
 from tests.services.remoting import RemotingError, RequestCode, ResponseCode
 from tests.services.rocketmq import broker_port, name_server_port
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 _ROUTE_LIMIT = dt.timedelta(seconds=10)
 _READ_AND_WRITE = 6

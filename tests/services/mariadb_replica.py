@@ -12,7 +12,7 @@ from tests.services.error import ServiceError
 from tests.services.mariadb import MariaDb, MariaDbForCdc
 from tests.services.port import HOST, Port
 from tests.services.service import Service
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 _LIMIT = dt.timedelta(seconds=60)
 

@@ -15,7 +15,7 @@ from tests.services.port import HOST, Port
 from tests.services.postgresql import PostgreSql
 from tests.services.process import run
 from tests.services.service import Service
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 _LIMIT = dt.timedelta(seconds=60)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Self
 
 from tests.services.error import ServiceError
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 _FREEZE_LIMIT = dt.timedelta(seconds=30)
 

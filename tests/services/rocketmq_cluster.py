@@ -26,7 +26,7 @@ from tests.services.rocketmq import (
 from tests.services.rocketmq_proxy import RocketMqProxy
 from tests.services.server import IServer
 from tests.services.service import Service
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 QUEUES_PER_BROKER = 4
 

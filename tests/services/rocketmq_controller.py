@@ -15,7 +15,7 @@ from tests.services.remoting import RemotingError, RequestCode
 from tests.services.rocketmq import VERSION, RocketMqNameServer
 from tests.services.rocketmq_cluster import Cluster
 from tests.services.service import Service
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 _BROKER_NAME = "broker-a"
 _LIMIT = dt.timedelta(minutes=2)

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from tests.services import remoting
 from tests.services.remoting import RemotingError, RequestCode, ResponseCode
 from tests.services.rocketmq import broker_port
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 _READER = "pragmatic-ddd-test-reader"
 _DISPATCH_LIMIT = dt.timedelta(seconds=30)

@@ -14,7 +14,7 @@ from tests.services.folder import TEMPORARY, exclusive
 from tests.services.port import Port
 from tests.services.process import Process, freeze, launch
 from tests.services.server import IServer
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 START_LIMIT = dt.timedelta(minutes=3)
 STOP_LIMIT = dt.timedelta(seconds=45)

@@ -6,7 +6,7 @@ import pytest
 
 from pragmatic_ddd import _misuse
 from pragmatic_ddd._misuse import MisuseLog
-from tests.warning_codes import warning_codes
+from tests.support.warning_codes import warning_codes
 
 
 @pytest.fixture

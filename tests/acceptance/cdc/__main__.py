@@ -6,17 +6,17 @@ import signal
 import sys
 import time
 
-from tests import servers
 from tests.acceptance.cdc.failover import failover
 from tests.acceptance.cdc.processes import RunError
 from tests.acceptance.cdc.run import running
 from tests.acceptance.cdc.skips import moved_offset, stall, stall_with_keep_alive
 from tests.acceptance.cdc.switch import switch
 from tests.acceptance.cdc.verdict import VIOLATIONS, Figures, broken_rules
-from tests.script import ROOT
 from tests.services.catalogue import service
 from tests.services.command_line import print_error
 from tests.services.error import ServiceError
+from tests.support import servers
+from tests.support.script import ROOT
 
 _REPORT = ROOT / "build" / "cdc.json"
 _LOGS = ROOT / "build" / "cdc"

@@ -13,11 +13,11 @@ from pathlib import Path
 import attrs
 import sqlalchemy as sa
 
-from tests import servers
 from tests.acceptance.cdc.shop import Shop
 from tests.acceptance.cdc.topic import delete_topics
 from tests.services.disposable import disposable
 from tests.services.service import Service
+from tests.support import servers
 
 _SERVERS = {"postgresql": "postgresql-cdc", "mariadb": "mariadb-cdc", "mysql": "mysql"}
 _TIMEOUT_SECONDS = 120

@@ -17,8 +17,8 @@ from tests.acceptance.cdc.processes import HOT_ORDERS, Processes, RunError, cons
 from tests.acceptance.cdc.shop import JOURNAL, Base, Order, Shop
 from tests.acceptance.cdc.topic import PARTITIONS, Topic
 from tests.acceptance.cdc.verdict import Figures, Step, compare
-from tests.script import ROOT, child_environment
-from tests.waiting import wait_for
+from tests.support.script import ROOT, child_environment
+from tests.support.waiting import wait_for
 
 _TIMEOUT_SECONDS = 240
 _POLL_SECONDS = 0.25

@@ -13,7 +13,7 @@ from sqlalchemy import orm
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests import servers
+from tests.support import servers
 
 _VARIABLE = "CDC_SHOP"
 

@@ -9,7 +9,7 @@ from tests.acceptance.cdc.processes import RunError, relay, write
 from tests.acceptance.cdc.run import Run
 from tests.acceptance.cdc.shop import Order, Shop
 from tests.acceptance.cdc.verdict import Figures
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 _MARKER = "the-connection-stalls-here"
 

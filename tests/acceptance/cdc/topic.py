@@ -8,9 +8,9 @@ from collections.abc import Callable
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from tests import servers
 from tests.acceptance.cdc.processes import RunError
 from tests.acceptance.cdc.verdict import Step
+from tests.support import servers
 
 PARTITIONS = 4
 

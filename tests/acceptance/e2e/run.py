@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tests import servers
 from tests.acceptance.brokers.broker import Broker
 from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.part import TRANSACTIONS, Part
 from tests.acceptance.e2e.wiring import Wiring
 from tests.acceptance.tally import arrivals, tally
 from tests.services.catalogue import service
+from tests.support import servers
 
 Figures = dict[str, int]
 

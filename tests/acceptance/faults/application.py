@@ -10,7 +10,7 @@ import attrs
 from tests.acceptance.faults.crowd import Rival
 from tests.acceptance.faults.equipment import Equipment
 from tests.acceptance.faults.stage import Stage
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 _EVENTS_OF_A_CHANGE = (1, 1, 1, 2)
 _PATIENCE_SECONDS = 300.0

@@ -15,7 +15,7 @@ from typing import Self
 import attrs
 
 from tests.services.process import is_frozen
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 
 @attrs.define(eq=False)

@@ -10,7 +10,7 @@ from typing import Self
 import attrs
 
 from tests.acceptance.faults.children import Child
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 _PATIENCE_SECONDS = 30.0
 

@@ -15,7 +15,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork, SqlAlchemyUnitsOfWork
 from tests.acceptance.faults.equipment import Equipment
 from tests.acceptance.faults.shop import Account
 from tests.acceptance.faults.stage import Stage
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 _EVENTS_OF_A_CHANGE = (1, 1, 1, 2, 3)
 _PATIENCE_SECONDS = 60.0

@@ -12,8 +12,8 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests.acceptance.faults.figures import Figures
-from tests.databases import mariadb_engine, outbox_database, postgresql_engine
-from tests.tcp_gate import TcpGate
+from tests.support.databases import mariadb_engine, outbox_database, postgresql_engine
+from tests.support.tcp_gate import TcpGate
 
 POOL_SIZE = 5
 _AGGREGATES = 4

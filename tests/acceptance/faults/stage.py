@@ -13,9 +13,9 @@ from sqlalchemy.pool import NullPool
 
 from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine, outbox_table
-from tests import servers
 from tests.acceptance.faults.diary import Diary
 from tests.acceptance.faults.shop import account_table
+from tests.support import servers
 
 DATABASES = ("sqlite", "postgresql", "mariadb")
 

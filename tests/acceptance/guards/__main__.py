@@ -15,8 +15,8 @@ import subprocess
 import sys
 from py_compile import PycInvalidationMode
 
-from tests import servers
 from tests.acceptance.guards.guard import ROOT, Guard
+from tests.support import servers
 
 _COPY = ROOT / "build" / "guards"
 _TIMEOUT_SECONDS = 60

@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.acceptance.kinds.virtual_time import VirtualTime
-from tests.databases import (
+from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
     outbox_database,

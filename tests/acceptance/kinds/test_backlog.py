@@ -12,7 +12,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, faile
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.databases import OutboxDatabase
+from tests.support.databases import OutboxDatabase
 
 _TWO_HOURS = dt.timedelta(hours=2)
 

@@ -16,7 +16,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.errors import is_conflict
 from pragmatic_ddd_sqlalchemy.tables import outbox_table
-from tests.databases import (
+from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
     outbox_database,

@@ -14,7 +14,7 @@ from pragmatic_ddd.application.threads import WakeUp
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes
 from pragmatic_ddd.testing.messages import a_message
 from tests.acceptance.kinds.virtual_time import VirtualTime
-from tests.databases import OutboxDatabase
+from tests.support.databases import OutboxDatabase
 from tests.unit.application.outbox.builders import seconds
 
 _WALL_CLOCKS = {"now", "utcnow", "today", "time_ns", "localtime", "gmtime"}

@@ -20,7 +20,7 @@ from pragmatic_ddd_local import (
     ThreadPoolEventManager,
 )
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.databases import OutboxDatabase
+from tests.support.databases import OutboxDatabase
 from tests.unit.application.outbox.builders import push, seconds
 
 _logger = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.testing.faults import ScriptedPublisher, Step, fails, rejects
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from tests.acceptance.kinds.virtual_time import VirtualTime
-from tests.databases import OutboxDatabase
+from tests.support.databases import OutboxDatabase
 from tests.unit.application.outbox.builders import seconds
 
 _V = [f"v{number}" for number in range(1, 6)]

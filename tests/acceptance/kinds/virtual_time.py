@@ -14,7 +14,7 @@ from pragmatic_ddd.ports.outbox_message import (
     StoredMessage,
 )
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.databases import OutboxDatabase
+from tests.support.databases import OutboxDatabase
 
 
 @attrs.define(eq=False)

@@ -7,9 +7,9 @@ import sys
 import time
 from pathlib import Path
 
-from tests import servers
 from tests.acceptance.once.run import Figures, Size, broken_rules, run
 from tests.services.catalogue import services
+from tests.support import servers
 
 _REPORT = Path("build/once.json")
 # PostgreSQL runs every inbox. The others run only those with database-specific SQL.

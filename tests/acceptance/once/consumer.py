@@ -26,9 +26,9 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import IInbox
 from pragmatic_ddd_redis.inbox_cache import RedisInboxCache
-from tests import servers
 from tests.acceptance.once.ground import Ground, Part, Tally
 from tests.acceptance.once.history import Counted, serializer
+from tests.support import servers
 
 _THREADS = 2
 _OUTPUT = 1

@@ -21,7 +21,7 @@ from pragmatic_ddd_sqlalchemy import (
     watermark_table,
 )
 from tests.acceptance.once.history import serializer
-from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
 
 
 class Tally(AggregateRoot, name="once.tally"):

@@ -21,7 +21,7 @@ import attrs
 from pragmatic_ddd.application.events.wire_format import attributes_of
 from pragmatic_ddd.ports import OutboxMessage
 from tests.acceptance.once.ground import Part
-from tests.script import ROOT, child_environment
+from tests.support.script import ROOT, child_environment
 
 CONSUMERS = 2
 _IN_FLIGHT = 16

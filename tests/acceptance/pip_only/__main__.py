@@ -13,11 +13,11 @@ from pathlib import Path
 
 import attrs
 
-from tests import servers as shared
 from tests.acceptance.pip_only import servers
 from tests.acceptance.pip_only.checkout import check_checkout
 from tests.acceptance.pip_only.servers import ADMIN, NAME_SERVER, PROXY, USER
 from tests.services.process import run
+from tests.support import servers as shared
 
 _HERE = Path(__file__).parent
 _ROOT = _HERE.parents[2]

@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 
 from tests.acceptance.e2e.checkout.run import Installation, broken_rules, run_checkout
-from tests.script import ROOT
 from tests.services.catalogue import services
 from tests.services.process import run
+from tests.support.script import ROOT
 
 _ORDERS = 200
 _EXAMPLE_REQUIREMENTS = ("alembic", "fastapi", "uvicorn")

@@ -18,7 +18,7 @@ from tests.acceptance.soak.chart import chart
 from tests.acceptance.soak.deployment import Process, deployed, run_command
 from tests.acceptance.soak.traffic import ACCOUNTS, Traffic
 from tests.acceptance.soak.verdict import problems, unexpected_warnings
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 _REPORT = Path("build/soak.json")
 _CHART = Path("build/soak.svg")

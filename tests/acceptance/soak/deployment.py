@@ -12,7 +12,7 @@ from pathlib import Path
 import attrs
 import httpx
 
-from tests.script import ROOT, child_environment
+from tests.support.script import ROOT, child_environment
 
 _SERVICE = "tests.acceptance.soak.service"
 _COMMAND_LINE = [sys.executable, "-m", "pragmatic_ddd_cli"]

@@ -9,8 +9,8 @@ from fastapi import FastAPI, Response
 
 from pragmatic_ddd.ports import IUnitOfWork
 from pragmatic_ddd_app import Application, enqueue
-from tests import servers
 from tests.acceptance.soak import shop
+from tests.support import servers
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
 # The report counts the log's lines, to find problems that recur.

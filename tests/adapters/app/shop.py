@@ -9,7 +9,7 @@ from sqlalchemy import orm
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 FAST_RETRIES = {"outbox.backoff-base": "10ms", "outbox.poll-interval": "50ms"}
 ASYNC_DRIVERS = [

@@ -30,7 +30,6 @@ from pragmatic_ddd_sqlalchemy import (
     create_sqlite_engine,
     outbox_table,
 )
-from tests import servers
 from tests.adapters.app.shop import (
     Order,
     OrderEvent,
@@ -42,10 +41,11 @@ from tests.adapters.app.shop import (
     database,
     plain_app,
 )
-from tests.script import child_environment
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
-from tests.warning_codes import warning_codes
+from tests.support import servers
+from tests.support.script import child_environment
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
+from tests.support.warning_codes import warning_codes
 
 
 @pytest.fixture

@@ -28,8 +28,8 @@ from tests.adapters.app.shop import (
     database,
     plain_app,
 )
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 _IS_OLD = sa.__version__ == "2.0.36"
 _SERVER_DRIVERS = ASYNC_DRIVERS[1:]

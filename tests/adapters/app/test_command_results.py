@@ -15,7 +15,7 @@ from pragmatic_ddd.errors import BrokenRuleAggregateError, EventSerializationErr
 from pragmatic_ddd_app import Application, AsyncCommandExecutor, AsyncRepository, commands_in
 from pragmatic_ddd_sqlalchemy import Repository, Versioned
 from tests.adapters.app.shop import column
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 
 class Packed(DomainEvent, name="crate.packed"):

@@ -27,8 +27,8 @@ from pragmatic_ddd_app import (
 from pragmatic_ddd_sqlalchemy import SqlAlchemyTransactionOperations
 from tests.adapters.app import test_unmapped_aggregates as unmapped
 from tests.adapters.app.shop import column
-from tests.databases import EVERY_DATABASE, own_database
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.waiting import eventually
 
 ASYNC_DRIVERS = {
     "sqlite": "aiosqlite",

@@ -20,7 +20,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.adapters.sqlalchemy.durable.workflow import Parcel
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser, PostgresqlParser
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 # For an event and for a job. At REPEATABLE READ, MySQL's default, an event needs a separate claim.
 _MAX_ROUND_TRIPS = {"postgresql": (7, 7), "mysql": (13, 12), "sqlite": (20, 19)}

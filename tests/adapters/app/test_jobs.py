@@ -28,7 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     rows,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.databases import EVERY_DATABASE, own_database
-from tests.script import run_program
+from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.script import run_program
 
 
 @pytest.mark.extended

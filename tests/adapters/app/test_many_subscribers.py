@@ -26,7 +26,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import request_for
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def executed_lines(work):

@@ -17,7 +17,7 @@ from pragmatic_ddd.errors import AggregateNotFoundError
 from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Versioned
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import IdType, Repository
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 HOUR = dt.timedelta(hours=1)
 UUID = uuid.UUID(int=17)

@@ -12,7 +12,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from tests.adapters.app.shop import Paid, Shipped, an_app
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 on_every_database = pytest.mark.parametrize("engine", EVERY_DATABASE, indirect=True)
 

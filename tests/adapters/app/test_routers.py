@@ -9,9 +9,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext, Router
-from tests import servers
 from tests.adapters.app.shop import Order, Paid, Shipped, an_app, database, plain_app
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 _UNUSED_BROKER = {"broker": "redis://127.0.0.1:1", "topic": "shop", "group": "billing"}
 

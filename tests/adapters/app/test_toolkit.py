@@ -55,7 +55,7 @@ from tests.adapters.app.shop import (
     database,
     plain_app,
 )
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 TOO_LOW = MessageCode("app.too-low", "a payment must raise the amount")
 RAISES = EntityRule[Order](

@@ -25,8 +25,8 @@ from pragmatic_ddd_app import (
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyTransactionOperations
 from tests.adapters.app.shop import column
-from tests.databases import EVERY_DATABASE, own_database
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.waiting import eventually
 
 
 class Noted(DomainEvent, name="tab.noted"):

@@ -11,11 +11,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests import servers
 from tests.adapters.cdc.outbox import a_message
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.kafka.shop import eventually
-from tests.databases import own_database
+from tests.support import servers
+from tests.support.databases import own_database
 
 __all__ = ["cli"]
 

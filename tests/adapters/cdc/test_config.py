@@ -15,7 +15,7 @@ from pragmatic_ddd_cdc.redaction import masked, redacted
 from pragmatic_ddd_cdc.transaction_log import TableName
 from pragmatic_ddd_kafka import KafkaConfig
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, metadata
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 
 def bound(settings):

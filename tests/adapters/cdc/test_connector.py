@@ -20,7 +20,6 @@ from pragmatic_ddd_kafka.messages import received
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import outbox_table
-from tests import servers
 from tests.adapters.cdc.outbox import (
     PAID,
     PARTITIONS,
@@ -30,6 +29,7 @@ from tests.adapters.cdc.outbox import (
     database_server,
 )
 from tests.adapters.kafka.shop import Topics, a_config, as_user, eventually
+from tests.support import servers
 
 pytestmark = [pytest.mark.slow, pytest.mark.service("kafka"), pytest.mark.timeout(600)]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"])

@@ -7,11 +7,11 @@ from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_cdc import CdcStatus
 from pragmatic_ddd_cli.cdc import _problems
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, metadata
-from tests import servers
 from tests.adapters.cdc.test_commands import deploy
 from tests.adapters.cli.test_commands import cli, pytestmark
-from tests.databases import own_database
-from tests.tcp_gate import TcpGate
+from tests.support import servers
+from tests.support.databases import own_database
+from tests.support.tcp_gate import TcpGate
 
 __all__ = ["cli", "deploy", "pytestmark"]
 

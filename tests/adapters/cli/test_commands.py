@@ -21,8 +21,8 @@ from pragmatic_ddd.testing.messages import a_message, failed
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, metadata
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import claim, fail, send
-from tests.databases import OutboxDatabase, own_database
-from tests.script import child_environment
+from tests.support.databases import OutboxDatabase, own_database
+from tests.support.script import child_environment
 
 # The oldest supported typer imports names that click has deprecated.
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")

@@ -12,15 +12,15 @@ from sqlalchemy import orm
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy import metadata
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests import servers
 from tests.adapters.app.shop import Paid, plain_app
 from tests.adapters.cli.test_commands import cli, module, pytestmark, store
 from tests.adapters.rabbitmq.space import a_space
 from tests.adapters.redis.conftest import client, group, topic
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail
-from tests.databases import EVERY_DATABASE, own_database
-from tests.script import ROOT
-from tests.tcp_gate import TcpGate
+from tests.support import servers
+from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.script import ROOT
+from tests.support.tcp_gate import TcpGate
 
 __all__ = ["cli", "client", "group", "module", "pytestmark", "store", "topic"]
 

@@ -9,8 +9,8 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_cli import main
-from tests.databases import EVERY_DATABASE, own_database
-from tests.script import child_environment
+from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.script import child_environment
 
 SERVICE = "tests.adapters.cli.lifespan_service"
 DRIVERS = {

@@ -6,7 +6,7 @@ from pragmatic_ddd_cli import main
 from pragmatic_ddd_cli.targets import opened
 from pragmatic_ddd_cli.terminal import CommandError
 from pragmatic_ddd_relay import command_line
-from tests.passwords import assert_hidden, passwords
+from tests.support.passwords import assert_hidden, passwords
 
 # The oldest supported typer imports names that click has deprecated.
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")

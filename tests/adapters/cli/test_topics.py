@@ -11,7 +11,6 @@ import sqlalchemy as sa
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
-from tests import servers
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.kafka.shop import eventually, unique
 from tests.adapters.rocketmq.earlier_events import queues as queues_in
@@ -21,6 +20,7 @@ from tests.services.admin import create_topic
 from tests.services.port import Port
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_cluster import disposable_cluster
+from tests.support import servers
 
 __all__ = ["cli"]
 

@@ -11,8 +11,8 @@ import uvicorn
 from playwright.sync_api import sync_playwright
 
 from pragmatic_ddd_console import Console
-from tests import servers
-from tests.script import ROOT, child_environment
+from tests.support import servers
+from tests.support.script import ROOT, child_environment
 
 _FLAGS = [
     "--disable-background-networking",

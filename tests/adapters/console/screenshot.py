@@ -8,7 +8,7 @@ import subprocess
 import xml.etree.ElementTree as ET
 
 from tests.adapters.console.browser import chromium, demo
-from tests.script import ROOT
+from tests.support.script import ROOT
 
 _WIDTH, _HEIGHT = 1280, 1160
 

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from tests.adapters.cli.test_commands import cli
-from tests.script import child_environment
+from tests.support.script import child_environment
 
 __all__ = ["cli"]
 

@@ -11,8 +11,8 @@ from tests.adapters.cli.test_dead_letters import Paid, shop
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.redis.conftest import client, group, topic
 from tests.adapters.redis.shop import server_address
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 __all__ = ["client", "group", "shop", "topic"]
 

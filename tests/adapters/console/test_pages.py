@@ -20,10 +20,10 @@ from pragmatic_ddd_console.rendering import Visit
 from pragmatic_ddd_console.text import encoded_id
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
-from tests import servers
 from tests.adapters.console.visitor import Visitor, dead_letter, statuses, text_of, visitor_of
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import send
-from tests.tcp_gate import TcpGate
+from tests.support import servers
+from tests.support.tcp_gate import TcpGate
 
 OUTBOX = "/dead-letters/outbox"
 

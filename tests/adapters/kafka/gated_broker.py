@@ -10,7 +10,7 @@ from tests.services import debian
 from tests.services.kafka import Kafka
 from tests.services.port import HOST, Port
 from tests.services.service import Service
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 
 class _KafkaBehindAGate(Kafka):

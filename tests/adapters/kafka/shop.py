@@ -22,7 +22,7 @@ from pragmatic_ddd_kafka import KafkaConfig, KafkaEventManager
 from pragmatic_ddd_kafka.client import producer_properties
 from pragmatic_ddd_kafka.messages import OutgoingRecord
 from pragmatic_ddd_kafka.producer import KafkaProducer
-from tests import servers, waiting
+from tests.support import servers, waiting
 
 _PATIENCE_SECONDS = 20
 

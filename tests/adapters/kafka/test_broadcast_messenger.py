@@ -10,7 +10,7 @@ from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract
 from pragmatic_ddd_kafka import KafkaEventManager
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from tests.adapters.kafka.shop import Topics, a_config, unique
-from tests.broadcast_receivers import Received, receivers, serializer, topic_resolver
+from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
 
 
 @pytest.mark.service("kafka")

@@ -32,7 +32,7 @@ from tests.adapters.kafka.shop import (
     topics_of,
     unique,
 )
-from tests.broker_parts import contract_encoding, contract_outbox, contract_serializer
+from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
 
 ATTEMPTS = 3
 DELAY = dt.timedelta(seconds=1)

@@ -9,7 +9,6 @@ from confluent_kafka.admin import AclOperation
 
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_kafka import KafkaDeadLetterQueue
-from tests import servers
 from tests.adapters.kafka.shop import (
     OrderPaid,
     a_config,
@@ -21,7 +20,8 @@ from tests.adapters.kafka.shop import (
 )
 from tests.adapters.kafka.test_broker_contract import KafkaUnderTest
 from tests.adapters.kafka.test_permissions import allow_topic
-from tests.dead_letter_queues import DeadLetterQueueTests, ids_of, no_progress
+from tests.broker_suites.dead_letter_queues import DeadLetterQueueTests, ids_of, no_progress
+from tests.support import servers
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(180)]
 

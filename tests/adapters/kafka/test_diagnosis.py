@@ -5,9 +5,9 @@ import subprocess
 
 import pytest
 
-from tests import servers
 from tests.adapters.kafka.shop import an_event_manager, as_user, unique
 from tests.services.port import Port
+from tests.support import servers
 
 pytestmark = pytest.mark.service("kafka")
 

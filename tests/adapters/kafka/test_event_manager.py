@@ -21,7 +21,7 @@ from tests.adapters.kafka.shop import (
     topics_of,
     unique,
 )
-from tests.script import needs_fork, run_program
+from tests.support.script import needs_fork, run_program
 
 _PROGRAMS = "tests.adapters.kafka.programs.event_manager"
 

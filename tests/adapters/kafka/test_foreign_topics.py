@@ -10,9 +10,9 @@ from pragmatic_ddd.errors import EventPublishError, EventSerializationError
 from pragmatic_ddd_app import JavaFormat
 from pragmatic_ddd_kafka import KafkaConfig
 from pragmatic_ddd_kafka.topic_reader import open_reader
-from tests import servers
-from tests.foreign_topics import Billed, ForeignTopicTests
-from tests.waiting import wait_for
+from tests.broker_suites.foreign_topics import Billed, ForeignTopicTests
+from tests.support import servers
+from tests.support.waiting import wait_for
 
 _PATIENCE_SECONDS = 100
 

@@ -17,8 +17,8 @@ from tests.adapters.kafka.shop import (
     headers,
     unique,
 )
-from tests.databases import outbox_database, sqlite_engine
 from tests.services.service import Service
+from tests.support.databases import outbox_database, sqlite_engine
 
 pytestmark = pytest.mark.service("kafka")
 

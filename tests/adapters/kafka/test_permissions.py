@@ -15,7 +15,6 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # exported wi
 
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd_kafka import KafkaEventManager, KafkaStartError
-from tests import servers
 from tests.adapters.kafka.shop import (
     OrderPaid,
     a_stored_event,
@@ -24,6 +23,7 @@ from tests.adapters.kafka.shop import (
     eventually,
 )
 from tests.adapters.kafka.stage import Stage
+from tests.support import servers
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(120)]
 

@@ -17,7 +17,6 @@ from pragmatic_ddd_kafka.errors import (
 )
 from pragmatic_ddd_kafka.messages import OutgoingRecord, RecordLocation
 from pragmatic_ddd_kafka.producer import KafkaProducer, longest_send
-from tests import servers
 from tests.adapters.kafka.shop import (
     Topics,
     a_producer,
@@ -28,6 +27,7 @@ from tests.adapters.kafka.shop import (
     unique,
     values,
 )
+from tests.support import servers
 
 pytestmark = pytest.mark.service("kafka")
 

@@ -9,7 +9,7 @@ from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd_kafka.topic_setup import create_single_partition_topics
 from tests.adapters.kafka.shop import a_config, an_event_manager, unique
 from tests.services.disposable import disposable
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(600)]
 

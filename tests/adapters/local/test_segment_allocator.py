@@ -6,7 +6,7 @@ import pytest
 
 from pragmatic_ddd.errors import IdAllocationError
 from pragmatic_ddd_local import InMemorySegmentAllocator
-from tests.script import needs_fork
+from tests.support.script import needs_fork
 
 
 @needs_fork

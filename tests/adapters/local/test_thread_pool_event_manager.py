@@ -34,7 +34,7 @@ from tests.adapters.local.shop import (
     a_stored,
     failing,
 )
-from tests.script import run_program
+from tests.support.script import run_program
 
 AT_ONCE = dt.timedelta()
 AN_HOUR = dt.timedelta(hours=1)

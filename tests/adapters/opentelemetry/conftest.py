@@ -11,9 +11,9 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from tests import servers
 from tests.adapters.app.shop import FAST_RETRIES, database
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 
 class Traces:

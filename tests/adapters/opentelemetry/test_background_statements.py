@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from tests.adapters.app.shop import Paid, Parcel, an_app, column, database
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 _BUSY = {"outbox.poll-interval": "10ms", "inbox.retention": "1d"}
 

@@ -20,11 +20,11 @@ from pragmatic_ddd.ports import Receipt
 from pragmatic_ddd_local import InMemoryEventManager, ThreadPoolEventManager
 from pragmatic_ddd_opentelemetry import Tracing
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests import servers
 from tests.acceptance.brokers import catalogue
 from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, plain_app
-from tests.databases import start_in_wal_mode
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.databases import start_in_wal_mode
+from tests.support.waiting import eventually
 
 _SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped))
 _SECRET = "hunter2"

@@ -14,7 +14,7 @@ from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, TextFormat, ValueCodecs
-from tests.script import run_program
+from tests.support.script import run_program
 
 MIB = 1024 * 1024
 

@@ -16,7 +16,7 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError, EventTypeError
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.script import run_program
+from tests.support.script import run_program
 
 T = TypeVar("T")
 NOON = dt.datetime(2026, 1, 2, 12, tzinfo=dt.UTC)

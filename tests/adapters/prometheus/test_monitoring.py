@@ -19,13 +19,13 @@ from prometheus_client import CollectorRegistry, start_http_server
 
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_prometheus import PrometheusMetrics
-from tests import servers
 from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, plain_app
 from tests.adapters.pytest_plugin import library
-from tests.script import ROOT, child_environment
 from tests.services import prometheus
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.script import ROOT, child_environment
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 _PACKAGE = ROOT / "adapters" / "pragmatic_ddd_prometheus"
 _RULES = (_PACKAGE / "alerts.yml").read_text()

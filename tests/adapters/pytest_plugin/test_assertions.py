@@ -4,7 +4,7 @@ import pytest
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd_pytest import assert_events
-from tests.script import run_program
+from tests.support.script import run_program
 
 
 class Credited(DomainEvent, name="tester.credited"):

@@ -26,7 +26,7 @@ from tests.adapters.pytest_plugin.shop import (
     packed,
     paid,
 )
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 SECOND, INSTANT = dt.timedelta(seconds=1), dt.timedelta(microseconds=1)
 

@@ -6,7 +6,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application, Job, Router, enqueue
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 pytestmark = pytest.mark.filterwarnings("error")
 

@@ -14,7 +14,7 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Application, RetryLater
 from pragmatic_ddd_sqlalchemy.durable.tables import read_model_table
 from tests.adapters.sqlalchemy.durable.service import Echo, Step, publish, record
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 METADATA = sa.MetaData()
 LINES = sa.Table(

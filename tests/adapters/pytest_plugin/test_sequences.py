@@ -16,7 +16,7 @@ from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyTransactionOperations,
     id_segment_table,
 )
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 METADATA = sa.MetaData()
 SEGMENTS = id_segment_table(METADATA)

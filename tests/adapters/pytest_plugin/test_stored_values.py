@@ -27,7 +27,7 @@ from pragmatic_ddd import AggregateRoot, DomainEvent, Entity
 from pragmatic_ddd_app import Application, Router
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import Versioned, map_aggregate
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 _CIPHER = Fernet(Fernet.generate_key())
 _ROUNDED = r"price is Decimal\('2.255'\), but would be loaded as Decimal\('2.2[56]'\)"

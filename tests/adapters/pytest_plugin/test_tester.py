@@ -29,7 +29,7 @@ from tests.adapters.pytest_plugin.shop import (
     packed,
     paid,
 )
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 with warnings.catch_warnings(action="ignore"):  # newer versions of Starlette prefer httpx2
     from fastapi.testclient import TestClient

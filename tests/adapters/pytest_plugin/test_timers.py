@@ -24,7 +24,7 @@ from tests.adapters.pytest_plugin.library import (
     an_app,
     lend,
 )
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 MINUTE, INSTANT = dt.timedelta(minutes=1), dt.timedelta(microseconds=1)
 

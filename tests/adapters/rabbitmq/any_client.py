@@ -8,8 +8,8 @@ import amqp
 import attrs
 
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
-from tests import servers
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 
 @attrs.frozen

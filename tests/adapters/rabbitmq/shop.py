@@ -11,7 +11,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rabbitmq import RabbitMqConfig, RabbitMqEventManager
 from pragmatic_ddd_rabbitmq.messages import OutgoingMessage
-from tests import servers
+from tests.support import servers
 
 
 class OrderPlaced(DomainEvent, name="shop.order.placed"):

@@ -5,9 +5,9 @@ from contextlib import contextmanager
 
 import attrs
 
-from tests import servers
 from tests.adapters.rabbitmq.any_client import AnyClient
 from tests.adapters.rabbitmq.shop import unique
+from tests.support import servers
 
 _MOST_QUEUES = 5
 _DELAYS = (300, 1000)

@@ -12,7 +12,7 @@ from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager
 from tests.adapters.rabbitmq.shop import a_config, unique
 from tests.adapters.rabbitmq.space import Space
-from tests.broadcast_receivers import Received, receivers, serializer, topic_resolver
+from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
 
 
 @pytest.mark.service("rabbitmq")

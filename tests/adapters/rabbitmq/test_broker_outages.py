@@ -36,7 +36,7 @@ from tests.adapters.rabbitmq.test_redeliveries import (
 )
 from tests.services.disposable import disposable
 from tests.services.service import Service
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.service("rabbitmq"), pytest.mark.timeout(300)]
 

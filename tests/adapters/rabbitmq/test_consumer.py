@@ -14,7 +14,6 @@ import pytest
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_rabbitmq import RabbitMqConfig, RabbitMqEventManager
 from pragmatic_ddd_rabbitmq.messages import outgoing
-from tests import servers
 from tests.adapters.rabbitmq.shop import (
     OrderPaid,
     OrderPlaced,
@@ -24,8 +23,9 @@ from tests.adapters.rabbitmq.shop import (
     stored,
 )
 from tests.adapters.rabbitmq.space import Space
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 

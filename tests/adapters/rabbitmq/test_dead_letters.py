@@ -5,7 +5,7 @@ import struct
 import pytest
 
 from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 

@@ -10,7 +10,7 @@ from pragmatic_ddd_rabbitmq import TopologyMode
 from tests.adapters.rabbitmq.shop import an_event_manager
 from tests.adapters.rabbitmq.test_dead_letter_queue import a_consumer
 from tests.adapters.rabbitmq.test_redeliveries import fill_queue
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("rabbitmq")
 

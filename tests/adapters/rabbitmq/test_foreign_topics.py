@@ -5,8 +5,8 @@ from urllib.parse import urlsplit
 import amqp
 import pytest
 
-from tests import servers
-from tests.foreign_topics import ForeignTopicTests
+from tests.broker_suites.foreign_topics import ForeignTopicTests
+from tests.support import servers
 
 
 @pytest.mark.service("rabbitmq")

@@ -6,8 +6,8 @@ import pytest
 
 from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager
 from tests.adapters.rabbitmq.space import Space
-from tests.script import needs_fork, run_program
-from tests.waiting import eventually
+from tests.support.script import needs_fork, run_program
+from tests.support.waiting import eventually
 
 _PROGRAMS = "tests.adapters.rabbitmq.programs.process"
 

@@ -21,7 +21,6 @@ from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode, confirms
 from pragmatic_ddd_rabbitmq.confirms import Call, PublishingLink, SharedLink
 from pragmatic_ddd_rabbitmq.transport import FrameTransport
-from tests import servers
 from tests.adapters.rabbitmq.shop import (
     a_stored_event,
     an_event_manager,
@@ -30,8 +29,9 @@ from tests.adapters.rabbitmq.shop import (
     unique,
 )
 from tests.adapters.rabbitmq.space import Space
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 

@@ -25,9 +25,9 @@ from tests.adapters.rabbitmq.test_redeliveries import (
     dead_letters,
     fill_queue,
 )
-from tests.dead_letter_queues import ids_of, no_progress, wait_for_letters
+from tests.broker_suites.dead_letter_queues import ids_of, no_progress, wait_for_letters
 from tests.services.disposable import disposable
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = [
     pytest.mark.service("rabbitmq"),

@@ -8,7 +8,6 @@ from urllib.parse import urlsplit
 import pytest
 
 from pragmatic_ddd.errors import BrokerUnavailableError
-from tests import servers
 from tests.adapters.rabbitmq.shop import (
     OrderPaid,
     a_stored_event,
@@ -17,7 +16,8 @@ from tests.adapters.rabbitmq.shop import (
 )
 from tests.adapters.rabbitmq.space import Space
 from tests.adapters.rabbitmq.tls_front import Certificates, tls_front
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 pytestmark = [
     pytest.mark.service("rabbitmq"),

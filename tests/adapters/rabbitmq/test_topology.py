@@ -14,7 +14,6 @@ from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
 from pragmatic_ddd_rabbitmq.errors import LinkLostError
 from pragmatic_ddd_rabbitmq.preparation import GroupPreparation
 from pragmatic_ddd_rabbitmq.topology import Binding, GroupTopology
-from tests import servers
 from tests.adapters.rabbitmq.shop import (
     OrderPaid,
     a_config,
@@ -23,7 +22,8 @@ from tests.adapters.rabbitmq.shop import (
     stored,
 )
 from tests.adapters.rabbitmq.space import Space
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 

@@ -15,7 +15,7 @@ from tests.adapters.rabbitmq.shop import (
     an_event_manager,
     an_order_paid,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")
 

@@ -13,7 +13,7 @@ from tests.adapters.redis.shop import (
     server_address,
     unique,
 )
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 
 @pytest.fixture

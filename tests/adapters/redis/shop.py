@@ -16,7 +16,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.topology import streams_of
-from tests import servers
+from tests.support import servers
 
 
 class OrderPaid(DomainEvent, name="redis-shop.order.paid"):

@@ -11,7 +11,7 @@ from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_redis import RedisStreamsEventManager
 from tests.adapters.redis.shop import a_config, forget, unique
-from tests.broadcast_receivers import Received, receivers, serializer, topic_resolver
+from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
 
 
 @pytest.mark.service("redis")

@@ -31,8 +31,8 @@ from pragmatic_ddd_redis import RedisStreamsEventManager
 from pragmatic_ddd_redis.messages import PREFIX
 from pragmatic_ddd_redis.topology import stream_of
 from tests.adapters.redis.shop import a_config, entries, forget, unique, url_at
-from tests.broker_parts import contract_encoding, contract_outbox, contract_serializer
-from tests.tcp_gate import TcpGate
+from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
+from tests.support.tcp_gate import TcpGate
 
 _ATTEMPTS = 3
 _DELAY = dt.timedelta(seconds=1)

@@ -14,7 +14,7 @@ import redis
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError
 from tests.adapters.redis.shop import a_config, connections, url_at
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("redis")
 

@@ -10,8 +10,8 @@ import redis
 from pragmatic_ddd_redis import RedisStreamsEventManager
 from tests.adapters.redis.consumer_process import a_consumer, eventually, recorded
 from tests.adapters.redis.shop import OrderPaid, an_event_manager, entries, forget, unique
-from tests.script import needs_proc
 from tests.services.process import freeze
+from tests.support.script import needs_proc
 
 pytestmark = pytest.mark.service("redis")
 

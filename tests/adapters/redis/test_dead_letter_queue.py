@@ -8,7 +8,7 @@ from pragmatic_ddd.testing.broker.binding import ParcelDesk, parcels
 from pragmatic_ddd_redis import RedisDeadLetterQueue
 from tests.adapters.redis.shop import a_config, entries, url_at
 from tests.adapters.redis.test_broker_contract import RedisUnderTest
-from tests.dead_letter_queues import (
+from tests.broker_suites.dead_letter_queues import (
     ALWAYS,
     DeadLetterQueueTests,
     a_consumer,

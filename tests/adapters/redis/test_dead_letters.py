@@ -4,7 +4,7 @@ import pytest
 
 from tests.adapters.redis.shop import OrderPaid, a_client, an_event_manager, entries
 from tests.services.disposable import disposable
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
 

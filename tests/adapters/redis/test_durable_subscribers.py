@@ -5,8 +5,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd_app import Application
-from tests.durable_brokers import Counted, DurableBrokerTests, Service
-from tests.waiting import wait_for
+from tests.broker_suites.durable_brokers import Counted, DurableBrokerTests, Service
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.service("redis")
 

@@ -25,11 +25,11 @@ from tests.adapters.redis.shop import (
     unique,
     url_at,
 )
-from tests.script import needs_fork, run_program
 from tests.services.disposable import disposable
 from tests.services.service import Service
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support.script import needs_fork, run_program
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
 

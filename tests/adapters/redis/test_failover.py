@@ -16,8 +16,8 @@ from tests.adapters.redis.shop import OrderPaid, a_client, an_event_manager, ent
 from tests.services import program
 from tests.services.disposable import disposable
 from tests.services.port import HOST, Port
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
 

@@ -4,8 +4,8 @@ import pytest
 import redis
 
 from pragmatic_ddd.errors import ConfigurationError
-from tests import servers
-from tests.foreign_topics import Billed, ForeignTopicTests
+from tests.broker_suites.foreign_topics import Billed, ForeignTopicTests
+from tests.support import servers
 
 
 @pytest.mark.service("redis")

@@ -16,7 +16,7 @@ from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd.testing.inbox_cache import InboxCacheContract
 from pragmatic_ddd_local import InMemoryInbox
 from pragmatic_ddd_redis.inbox_cache import RedisInboxCache
-from tests import servers
+from tests.support import servers
 
 _A_MINUTE = dt.timedelta(minutes=1)
 

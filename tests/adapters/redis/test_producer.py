@@ -24,7 +24,7 @@ from tests.adapters.redis.shop import (
     unique,
     url_at,
 )
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("redis")
 

@@ -16,7 +16,7 @@ from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_relay.command_line import main
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, metadata
 from tests.adapters.relay.shop import outbox_in
-from tests.script import ROOT, child_environment
+from tests.support.script import ROOT, child_environment
 
 pytestmark = pytest.mark.extended
 

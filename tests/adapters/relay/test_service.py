@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.script import child_environment
+from tests.support.script import child_environment
 from tests.unit.application.outbox.builders import eventually
 
 pytestmark = pytest.mark.extended

@@ -19,7 +19,7 @@ from pragmatic_ddd_rocketmq_remoting.protocol import send_fields
 from tests.acceptance.brokers.catalogue import broker
 from tests.services import remoting
 from tests.services.rocketmq import broker_port
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 _PATIENCE_SECONDS = 90
 _LZ4_FLAGS = 0x101

@@ -5,7 +5,7 @@ import datetime as dt
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from pragmatic_ddd_rocketmq_remoting.routes import NameServers
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 _DEADLINE = dt.timedelta(minutes=4)
 

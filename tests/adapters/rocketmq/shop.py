@@ -19,7 +19,7 @@ from pragmatic_ddd_rocketmq.event_manager import RocketMqEventManager
 from pragmatic_ddd_rocketmq.messages import MAX_DELAY_LEVEL, OutgoingMessage
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq.topology import NameServers
-from tests import servers
+from tests.support import servers
 
 _WARM_UP_SECONDS = 20
 

@@ -10,7 +10,7 @@ from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_rocketmq import RocketMqEventManager
 from tests.adapters.rocketmq.shop import a_config, unique, warm_up
-from tests.broadcast_receivers import Received, receivers, serializer, topic_resolver
+from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
 from tests.services.admin import create_topic
 
 

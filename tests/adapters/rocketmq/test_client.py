@@ -10,8 +10,8 @@ import pytest
 from pragmatic_ddd_rocketmq import client
 from pragmatic_ddd_rocketmq.client import LIBRARY_VARIABLE, load_native_library
 from pragmatic_ddd_rocketmq.errors import NativeLibraryError
-from tests import servers
-from tests.script import run_program
+from tests.support import servers
+from tests.support.script import run_program
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.client"
 

@@ -9,7 +9,6 @@ import pytest
 
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_rocketmq import RocketMqDeadLetterQueue
-from tests import servers
 from tests.adapters.rocketmq.letters import ids, no_progress, plant
 from tests.adapters.rocketmq.shop import (
     OrderPaid,
@@ -22,12 +21,13 @@ from tests.adapters.rocketmq.shop import (
 )
 from tests.adapters.rocketmq.stand_in import silent_broker
 from tests.adapters.rocketmq.test_broker_contract import gated_broker
-from tests.dead_letter_queues import DeadLetterQueueTests
+from tests.broker_suites.dead_letter_queues import DeadLetterQueueTests
 from tests.services import remoting
 from tests.services.admin import create_topic, has_route
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_messages import stored_messages
-from tests.waiting import holds
+from tests.support import servers
+from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq")
 

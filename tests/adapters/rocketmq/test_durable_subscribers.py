@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.durable_brokers import Counted, DurableBrokerTests, Service
+from tests.broker_suites.durable_brokers import Counted, DurableBrokerTests, Service
 
 
 @pytest.mark.service("rocketmq")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.foreign_topics import JavaTopicTests
+from tests.broker_suites.foreign_topics import JavaTopicTests
 
 
 @pytest.mark.service("rocketmq")

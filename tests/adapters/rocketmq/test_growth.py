@@ -7,11 +7,11 @@ import pytest
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, ResponseCode
-from tests import servers
 from tests.adapters.rocketmq.pull.group import PATIENCE, Group
 from tests.adapters.rocketmq.scripted import ScriptedServer, route
 from tests.adapters.rocketmq.shop import a_config
 from tests.services.admin import create_consumer_group
+from tests.support import servers
 
 pytestmark = pytest.mark.service("rocketmq")
 

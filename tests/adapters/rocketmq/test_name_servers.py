@@ -12,12 +12,12 @@ from pragmatic_ddd_rocketmq_remoting import client as client_module
 from pragmatic_ddd_rocketmq_remoting.client import RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.protocol import decode_json
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
-from tests import servers
 from tests.adapters.rocketmq.pull.group import Group, Handler, eventually
 from tests.adapters.rocketmq.scripted import ScriptedServer, route
 from tests.adapters.rocketmq.shop import a_config, an_event_manager, unique
 from tests.services import remoting
 from tests.services.rocketmq import name_server_port
+from tests.support import servers
 
 _UNKNOWN_TOPIC = {"code": 17}
 _NOT_ROCKETMQ = b"HTTP/1.1 400"  # fails as silence does, but without the wait

@@ -7,11 +7,11 @@ import pytest
 
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
-from tests import child, servers
 from tests.adapters.rocketmq.earlier_events import expire_stored_events, wait_until_stored
 from tests.adapters.rocketmq.shop import OrderPaid, a_config, an_event_manager, unique
 from tests.services.admin import create_topic
 from tests.services.rocketmq_cluster import SHORT_RETENTION, disposable_cluster
+from tests.support import child, servers
 
 pytestmark = pytest.mark.service("rocketmq")
 

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.adapters.rocketmq.shop import unique
-from tests.script import run_program
 from tests.services.admin import create_topic
+from tests.support.script import run_program
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.process"
 

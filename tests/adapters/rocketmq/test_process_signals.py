@@ -5,7 +5,7 @@ It runs in the main thread, between any two steps of Python code: also while tha
 
 import pytest
 
-from tests.script import run_program
+from tests.support.script import run_program
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.process_signals"
 

@@ -18,7 +18,7 @@ from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq.topology import NameServers
 from tests.adapters.rocketmq.heap import COUNTED, needs_a_counted_heap
 from tests.adapters.rocketmq.shop import a_library, a_message, name_servers, unique, warm_up
-from tests.script import needs_proc, run_program
+from tests.support.script import needs_proc, run_program
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.producer"
 

@@ -30,7 +30,7 @@ from tests.adapters.rocketmq.shop import (
 )
 from tests.services.admin import MessageType
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 pytestmark = [pytest.mark.slow, pytest.mark.service("rocketmq"), pytest.mark.timeout(600)]
 

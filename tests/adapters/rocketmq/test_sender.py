@@ -23,7 +23,7 @@ from tests.adapters.rocketmq.shop import (
     unique,
 )
 from tests.services.rocketmq_messages import stored_messages
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq")
 

@@ -13,7 +13,7 @@ from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_rocketmq import RocketMqEventManager
 from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager
 from tests.adapters.rocketmq.stand_in import silent_broker
-from tests.databases import outbox_database, sqlite_engine
+from tests.support.databases import outbox_database, sqlite_engine
 from tests.unit.application.outbox.builders import seconds
 
 pytestmark = pytest.mark.service("rocketmq")  # whose native client these need

@@ -11,7 +11,7 @@ import pytest
 
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq.topology import NameServers
-from tests import servers
+from tests.support import servers
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import zlib
 from tests.services import remoting
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_messages import stored_messages
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 MAX_BODY_BYTES = 4 * 1024 * 1024
 DEADLINE = dt.timedelta(seconds=90)

@@ -14,8 +14,8 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcConfig, RocketMqGrpcEventManager
 from pragmatic_ddd_rocketmq_grpc.client import Connection, Endpoints, load_client_library
 from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage
-from tests import servers
 from tests.services.admin import MessageType, create_consumer_group, create_topic
+from tests.support import servers
 
 
 class OrderPaid(DomainEvent, name="grpc-shop.order.paid"):

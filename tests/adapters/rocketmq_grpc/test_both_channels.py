@@ -13,7 +13,6 @@ import pytest
 from pragmatic_ddd.testing.event_manager import SubscriberCalls
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
-from tests import servers
 from tests.adapters.rocketmq_grpc.shop import (
     OrderPaid,
     a_group,
@@ -21,8 +20,9 @@ from tests.adapters.rocketmq_grpc.shop import (
     a_topic,
     an_event_manager,
 )
-from tests.script import run_program
 from tests.services.rocketmq_messages import stored_messages
+from tests.support import servers
+from tests.support.script import run_program
 
 pytestmark = pytest.mark.service("rocketmq", "rocketmq-grpc", "remoting-python")
 

@@ -10,7 +10,7 @@ from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from tests.adapters.rocketmq_grpc.shop import a_config, a_group, a_topic
-from tests.broadcast_receivers import Received, receivers, serializer, topic_resolver
+from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
 
 
 @pytest.mark.service("rocketmq-grpc")

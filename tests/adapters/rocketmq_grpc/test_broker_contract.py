@@ -29,7 +29,6 @@ from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq_grpc.producer import Producer
-from tests import servers
 from tests.adapters.rocketmq_grpc.shop import (
     BRIEFLY_INVISIBLE,
     a_config,
@@ -38,11 +37,12 @@ from tests.adapters.rocketmq_grpc.shop import (
     an_event_manager,
     unique,
 )
-from tests.broker_parts import contract_encoding, contract_outbox, contract_serializer
+from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
 from tests.services.admin import MessageType, create_consumer_group, create_topic
 from tests.services.rocketmq_messages import StoredMessage, stored_messages
 from tests.services.service import Service
-from tests.tcp_gate import TcpGate
+from tests.support import servers
+from tests.support.tcp_gate import TcpGate
 
 _ATTEMPTS = 3
 _DELAY = dt.timedelta(seconds=2)

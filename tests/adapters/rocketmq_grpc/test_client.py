@@ -13,7 +13,7 @@ from pragmatic_ddd_rocketmq_grpc.client import (
     shut_down,
 )
 from tests.adapters.rocketmq_grpc.shop import a_connection, an_event_manager
-from tests.script import run_program
+from tests.support.script import run_program
 
 _PROGRAMS = "tests.adapters.rocketmq_grpc.programs.client"
 

@@ -10,7 +10,7 @@ from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_stored_event, an_event_manager
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

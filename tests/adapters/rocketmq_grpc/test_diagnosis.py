@@ -5,11 +5,11 @@ import socket
 
 import pytest
 
-from tests import servers
 from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_group, an_event_manager, unique
 from tests.services.admin import create_consumer_group, create_topic
-from tests.tcp_gate import TcpGate
-from tests.waiting import holds
+from tests.support import servers
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

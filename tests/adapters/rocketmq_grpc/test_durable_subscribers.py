@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.durable_brokers import DurableBrokerTests
+from tests.broker_suites.durable_brokers import DurableBrokerTests
 
 
 @pytest.mark.service("rocketmq-grpc")

@@ -5,7 +5,7 @@ from decimal import Decimal
 import pytest
 
 from pragmatic_ddd.errors import EventSerializationError
-from tests.foreign_topics import Billed, JavaTopicTests
+from tests.broker_suites.foreign_topics import Billed, JavaTopicTests
 
 
 @pytest.mark.service("rocketmq-grpc")

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.adapters.rocketmq_grpc.shop import a_group, a_topic
-from tests.script import needs_fork, run_program
+from tests.support.script import needs_fork, run_program
 
 _PROGRAMS = "tests.adapters.rocketmq_grpc.programs.process"
 

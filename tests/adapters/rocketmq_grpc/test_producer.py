@@ -19,12 +19,12 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
     UndeliverableError,
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
-from tests import waiting
 from tests.adapters.rocketmq_grpc.shop import a_connection, a_message, a_topic, unique
 from tests.services.admin import MessageType, create_topic
 from tests.services.rocketmq_messages import stored_messages
 from tests.services.service import Service
-from tests.tcp_gate import TcpGate
+from tests.support import waiting
+from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

@@ -9,7 +9,6 @@ import pytest
 
 from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver, ReceivingError
-from tests import servers
 from tests.adapters.rocketmq_grpc.shop import (
     BRIEFLY_INVISIBLE,
     OrderPaid,
@@ -19,8 +18,9 @@ from tests.adapters.rocketmq_grpc.shop import (
     unique,
 )
 from tests.services.admin import create_consumer_group
-from tests.tcp_gate import TcpGate
-from tests.waiting import holds
+from tests.support import servers
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

@@ -6,10 +6,10 @@ import pytest
 
 from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd.errors import ConfigurationError
-from tests import servers
 from tests.adapters.rocketmq_grpc.shop import an_event_manager, unique
 from tests.services.admin import create_consumer_group, create_topic
-from tests.waiting import holds
+from tests.support import servers
+from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.adapters.sqlalchemy.shop import Shop, shop_on, sqlite_shop
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 __all__ = ["EVERY_DATABASE", "any_shop", "shop"]
 

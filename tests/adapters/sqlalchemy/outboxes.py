@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from tests import servers
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.databases import (
+from tests.support import servers
+from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
     outbox_database,

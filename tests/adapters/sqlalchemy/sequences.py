@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import SqlAlchemySegmentAllocator, id_segment_table
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
 
 
 def engine_of(database: str, folder: Path) -> sa.Engine:

@@ -27,7 +27,7 @@ from pragmatic_ddd_sqlalchemy import (
 from tests.adapters.sqlalchemy.databases import shop
 from tests.adapters.sqlalchemy.outboxes import outbox
 from tests.adapters.sqlalchemy.shop import Shop
-from tests.databases import OutboxDatabase
+from tests.support.databases import OutboxDatabase
 
 __all__ = ["outbox", "shop"]
 

@@ -24,8 +24,8 @@ from pragmatic_ddd.application.outbox.relay import OutboxRelay
 from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_orjson import ValueCodecs
-from tests.databases import EVERY_DATABASE, is_mysql, own_database
-from tests.script import run_program
+from tests.support.databases import EVERY_DATABASE, is_mysql, own_database
+from tests.support.script import run_program
 
 _PROGRAMS = "tests.adapters.sqlalchemy.programs.autogenerate"
 _ON_MARIADB = pytest.mark.service("mariadb")

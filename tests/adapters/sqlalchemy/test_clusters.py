@@ -8,7 +8,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitsOfWork
 from tests.adapters.sqlalchemy.models import Order
 from tests.adapters.sqlalchemy.shop import shop_on
-from tests.databases import mariadb_engine, outbox_database
+from tests.support.databases import mariadb_engine, outbox_database
 
 pytestmark = pytest.mark.service("mariadb")
 

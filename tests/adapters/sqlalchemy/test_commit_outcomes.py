@@ -23,7 +23,7 @@ from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactio
 from tests.adapters.sqlalchemy.models import Order, order_table, outbox_message
 from tests.adapters.sqlalchemy.shop import shop_on, sqlite_shop
 from tests.adapters.sqlalchemy.test_errors_drivers import POSTGRESQL, run
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 on_postgresql = pytest.mark.service("postgresql")
 COMMITTED = b"C\0\0\0\x0bCOMMIT"  # PostgreSQL's confirmation

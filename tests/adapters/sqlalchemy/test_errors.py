@@ -17,7 +17,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translated,
 )
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
-from tests.databases import mariadb_engine, outbox_database, postgresql_engine
+from tests.support.databases import mariadb_engine, outbox_database, postgresql_engine
 
 
 def _wrapped(kind: type[exc.DBAPIError], original: Exception) -> exc.DBAPIError:

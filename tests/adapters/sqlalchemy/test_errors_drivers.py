@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy import (
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from tests.adapters.sqlalchemy.models import Order, order_table, outbox_message
 from tests.adapters.sqlalchemy.shop import shop_on, sqlite_shop
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 POSTGRESQL = [
     pytest.param(f"postgresql+{name}", marks=pytest.mark.service("postgresql"))

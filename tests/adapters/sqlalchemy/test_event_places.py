@@ -33,7 +33,7 @@ from tests.adapters.sqlalchemy.models import (
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.adapters.sqlalchemy.shop import empty_tables
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
 
 _places_metadata = sa.MetaData()
 places = event_places_table(_places_metadata, f"{outbox_message.name}_places")

@@ -9,7 +9,7 @@ from alembic.operations import Operations
 import pragmatic_ddd_sqlalchemy as library
 from pragmatic_ddd_sqlalchemy.migrations import create_tables, drop_tables
 from tests.adapters.sqlalchemy.test_autogenerate import Project, check_cycle, database, live_ddl
-from tests.databases import EVERY_DATABASE, is_mysql
+from tests.support.databases import EVERY_DATABASE, is_mysql
 
 _NAMING = {
     "ix": "ix_%(column_0_label)s",

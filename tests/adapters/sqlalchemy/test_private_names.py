@@ -9,7 +9,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.associationproxy import association_proxy
 from sqlalchemy.orm.collections import collection_adapter
 
-from tests.script import ROOT
+from tests.support.script import ROOT
 
 _PAGE = "docs/explanation/sqlalchemy.md"
 

@@ -34,7 +34,7 @@ from tests.adapters.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     stored_bytes,
 )
-from tests.databases import OutboxDatabase
+from tests.support.databases import OutboxDatabase
 
 # A failure is shown as it was found: to make it smaller would take minutes through a database,
 # and the same strategies do so without one in tests/adapters/orjson.

@@ -15,7 +15,7 @@ from tests.adapters.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     lax_mariadb_engine,
 )
-from tests.databases import OutboxDatabase, outbox_database
+from tests.support.databases import OutboxDatabase, outbox_database
 
 ODD = (
     "\N{GRINNING FACE}",

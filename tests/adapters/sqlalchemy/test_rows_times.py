@@ -16,7 +16,7 @@ from tests.adapters.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     set_on_connect,
 )
-from tests.databases import (
+from tests.support.databases import (
     OutboxDatabase,
     is_mysql,
     mariadb_engine,

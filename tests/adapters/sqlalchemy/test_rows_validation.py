@@ -21,7 +21,7 @@ from tests.adapters.sqlalchemy.outboxes import (
     lax_mariadb_engine,
 )
 from tests.adapters.sqlalchemy.shop import Shop
-from tests.databases import OutboxDatabase, outbox_database
+from tests.support.databases import OutboxDatabase, outbox_database
 
 _SURROGATE = "half \ud800"
 

@@ -22,9 +22,9 @@ from pragmatic_ddd_sqlalchemy.tables import (
     inbox_table,
     watermark_table,
 )
-from tests import servers
 from tests.adapters.sqlalchemy.outboxes import engine_of
-from tests.databases import (
+from tests.support import servers
+from tests.support.databases import (
     EVERY_DATABASE,
     OutboxDatabase,
     mariadb_engine,

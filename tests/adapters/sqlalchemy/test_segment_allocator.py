@@ -33,8 +33,8 @@ from tests.adapters.sqlalchemy.sequences import (
     sequences_on,
     sqlite_allocator,  # noqa: F401  # a fixture
 )
-from tests.databases import postgresql_engine
-from tests.script import needs_fork
+from tests.support.databases import postgresql_engine
+from tests.support.script import needs_fork
 
 _LONG = dt.timedelta(seconds=40)
 

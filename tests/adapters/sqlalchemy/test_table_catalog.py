@@ -12,8 +12,8 @@ from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_app import Application, DomainEvent
 from pragmatic_ddd_sqlalchemy.table_catalog import all_tables
 from tests.adapters.sqlalchemy.test_autogenerate import Project, a_metadata, check_tables, database
-from tests.databases import EVERY_DATABASE
-from tests.script import run_program
+from tests.support.databases import EVERY_DATABASE
+from tests.support.script import run_program
 
 _PREFIXES = {"ix": "ix_%(constraint_name)s", "uq": "uq_%(constraint_name)s"}
 

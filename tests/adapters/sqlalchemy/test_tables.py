@@ -23,7 +23,7 @@ from pragmatic_ddd_sqlalchemy.tables import (
     outbox_table,
     watermark_table,
 )
-from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
 
 DIALECTS = ("postgresql", "mysql", "mariadb", "sqlite")
 DEFINITIONS = (outbox_table, inbox_table, watermark_table, event_places_table, id_segment_table)

@@ -14,7 +14,7 @@ from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations, StoreTransactions
-from tests.databases import outbox_database, sqlite_engine
+from tests.support.databases import outbox_database, sqlite_engine
 
 INSERT = sa.text("INSERT INTO notes (text) VALUES ('x')")
 

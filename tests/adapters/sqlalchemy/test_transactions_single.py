@@ -10,8 +10,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests.databases import outbox_database, postgresql_engine
 from tests.services.disposable import disposable
+from tests.support.databases import outbox_database, postgresql_engine
 
 pytestmark = pytest.mark.service("postgresql")
 

@@ -14,7 +14,7 @@ import pragmatic_ddd_sqlalchemy.autogenerate  # noqa: F401  # Alembic may have b
 from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd_sqlalchemy import Versioned
 from tests.adapters.sqlalchemy.test_autogenerate import Project, database
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 
 class Base(orm.DeclarativeBase):

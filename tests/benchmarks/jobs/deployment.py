@@ -17,7 +17,7 @@ from tests.benchmarks.jobs import usage
 from tests.benchmarks.jobs.call_log import CallLog
 from tests.benchmarks.jobs.contender import ORDINARY, WORKER, WRITER, Handlers, Setup
 from tests.benchmarks.jobs.storage import Storage
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
 _TIMEOUT_SECONDS = 600

@@ -9,11 +9,11 @@ from pathlib import Path
 import attrs
 import sqlalchemy as sa
 
-from tests import servers
 from tests.benchmarks.jobs import usage
 from tests.benchmarks.whole_path.passes import rocketmq_arguments
 from tests.benchmarks.whole_path.server import temporary_database
 from tests.services.disposable import disposable
+from tests.support import servers
 
 
 @attrs.frozen(kw_only=True)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import attrs
 
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 _READ_BYTES = 1 << 18
 _MYSQL_QUERY = b"\x00\x03"  # the first packet of a command, and COM_QUERY

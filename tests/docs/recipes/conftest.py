@@ -4,7 +4,7 @@ import sys
 import pytest
 
 from tests.docs.page import program
-from tests.script import ROOT
+from tests.support.script import ROOT
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_app import Application, DomainEvent, Retry, Router, enqueue
 from pragmatic_ddd_orjson import EventTypeRegistry
 from tests.adapters.console.visitor import visitor_of
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 _OLD_KEY = Fernet.generate_key().decode()
 _NEW_KEY = Fernet.generate_key().decode()

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.script import ROOT, child_environment
-from tests.waiting import wait_for
+from tests.support.script import ROOT, child_environment
+from tests.support.waiting import wait_for
 
 _PATIENCE_SECONDS = 60
 _SHOP = (Path(__file__).parent / "programs" / "greeter.py").read_text()

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.script import run_program
+from tests.support.script import run_program
 
 _PROGRAMS = "tests.docs.recipes.programs.sentry"
 

@@ -4,8 +4,8 @@ import datetime as dt
 
 import pytest
 
-from tests.script import run_program
-from tests.waiting import wait_for
+from tests.support.script import run_program
+from tests.support.waiting import wait_for
 
 _PATIENCE_SECONDS = 60
 

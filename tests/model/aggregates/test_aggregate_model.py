@@ -7,10 +7,10 @@ import os
 import pytest
 import sqlalchemy as sa
 
-from tests.databases import EVERY_DATABASE, own_database
 from tests.model.aggregates.engines import async_engine
 from tests.model.aggregates.orders import Base, DeclaredOrder, MappedOrder, PureOrder
 from tests.model.aggregates.simulation import PlannedError, Simulation, run_without_loop
+from tests.support.databases import EVERY_DATABASE, own_database
 
 _STEPS = 25
 _FIRST_SEED = int(os.environ.get("SEED") or 100)

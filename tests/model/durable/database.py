@@ -3,9 +3,9 @@
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import durable_tables
-from tests.databases import age_rows
 from tests.model.durable.reference import Delivery, Reference
 from tests.model.durable.system import HOUR, Base, Checkout
+from tests.support.databases import age_rows
 
 Backup = dict[sa.Table, list[dict[str, object]]]
 

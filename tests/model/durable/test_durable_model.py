@@ -8,11 +8,11 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
-from tests.databases import EVERY_DATABASE, own_database
 from tests.model.durable.database import Database
 from tests.model.durable.simulation import Simulation
 from tests.model.durable.system import Process
-from tests.shortcuts import switch_off_shortcuts
+from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.shortcuts import switch_off_shortcuts
 
 _STEPS = 250
 _LONG_RUNS = 30

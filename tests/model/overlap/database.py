@@ -9,7 +9,7 @@ from pathlib import Path
 import sqlalchemy as sa
 from pymysql.constants.SERVER_STATUS import SERVER_STATUS_IN_TRANS
 
-from tests.databases import age_rows, own_database
+from tests.support.databases import age_rows, own_database
 
 Rows = dict[str, list[sa.Row]]
 

@@ -11,9 +11,9 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import Reservation, StoredMessage
-from tests.databases import READ_COMMITTED
 from tests.model.overlap.database import Database
 from tests.model.overlap.system import AGGREGATE, LEASE, MAIN, Effect, Process, message_id_of
+from tests.support.databases import READ_COMMITTED
 
 FIRST_EVENT = 1
 POSTPONED_EVENT = 9

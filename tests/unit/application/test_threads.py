@@ -13,7 +13,7 @@ from types import FrameType
 import pytest
 
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp, join_all, start_thread
-from tests.forked import exit_codes, in_child
+from tests.support.forked import exit_codes, in_child
 from tests.unit.application.outbox.builders import DEADLINE
 
 

@@ -20,8 +20,8 @@ import sqlalchemy as sa
 
 from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.checkout.audit import EXERCISED, TIMEOUT, VIOLATIONS, Plan, audit
-from tests.databases import own_database
-from tests.script import ROOT
+from tests.support.databases import own_database
+from tests.support.script import ROOT
 
 ORDERS = 1_000
 

@@ -5,7 +5,7 @@ import re
 import shlex
 from collections.abc import Mapping
 
-from tests.script import ROOT
+from tests.support.script import ROOT
 
 _CHANGE = "change-a-running-service.md"
 _BROKER = "use-a-broker.md"

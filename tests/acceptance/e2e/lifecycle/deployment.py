@@ -12,9 +12,9 @@ import httpx
 
 from tests.acceptance.e2e.lifecycle.commands import Command
 from tests.acceptance.e2e.lifecycle.model import Release
-from tests.script import ROOT, child_environment
 from tests.services import program
 from tests.services.rocketmq_cluster import run_mqadmin
+from tests.support.script import ROOT, child_environment
 
 _MODULE = "tests.acceptance.e2e.lifecycle.service"
 _APP = f"{_MODULE}:app"

@@ -11,7 +11,7 @@ from tests.acceptance.e2e.lifecycle.audit import VIOLATIONS, work_in_flight
 from tests.acceptance.e2e.lifecycle.commands import Command
 from tests.acceptance.e2e.lifecycle.scenario import Scenario
 from tests.acceptance.e2e.lifecycle.steps import STEPS
-from tests.script import ROOT
+from tests.support.script import ROOT
 
 _BUILD = ROOT / "build" / "e2e"
 

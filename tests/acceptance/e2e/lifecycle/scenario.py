@@ -14,7 +14,7 @@ from tests.acceptance.e2e.lifecycle import audit, model
 from tests.acceptance.e2e.lifecycle.commands import Command
 from tests.acceptance.e2e.lifecycle.deployment import Deployment
 from tests.acceptance.e2e.lifecycle.traffic import Traffic
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 _SHORT_TIMEOUT_SECONDS = 20
 _HOUR_SECONDS = 3600

@@ -20,8 +20,8 @@ from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.web.audit import VIOLATIONS, audit
 from tests.acceptance.e2e.web.clients import Clients
 from tests.acceptance.e2e.web.server import STORED, journal
-from tests.databases import own_database
-from tests.script import ROOT
+from tests.support.databases import own_database
+from tests.support.script import ROOT
 
 REQUESTS = 2_000
 

@@ -24,10 +24,10 @@ from tests.acceptance.faults.consumer_groups.processes import (
 )
 from tests.acceptance.faults.figures import Figures
 from tests.acceptance.tally import Arrival, tally
-from tests.databases import own_database
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
 from tests.services.service import Service
-from tests.waiting import wait_for
+from tests.support.databases import own_database
+from tests.support.waiting import wait_for
 
 # The freeze outlasts a consumer's trust in its locks (30 s) and, in a full run, also the locks
 # themselves (60 s) and the broker's entry in the routes (120 s).

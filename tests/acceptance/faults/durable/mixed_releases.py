@@ -19,7 +19,7 @@ from tests.acceptance.faults.durable import traced_worker
 from tests.acceptance.faults.durable.run import Run
 from tests.acceptance.faults.durable.traced_worker import run_traced, traced_events
 from tests.acceptance.faults.durable.worker import Worker
-from tests.script import ROOT
+from tests.support.script import ROOT
 
 _OLD = "0.6.0"
 _OLD_COMMIT = "63d2e981"

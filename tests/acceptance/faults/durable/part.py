@@ -21,7 +21,7 @@ from tests.acceptance.faults.durable.run import Run
 from tests.acceptance.faults.durable.scenarios import SCENARIOS, WITH_PLAIN_CONSTRUCTOR
 from tests.acceptance.faults.durable.verdict import VIOLATIONS
 from tests.acceptance.faults.durable.worker import Worker
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 DATABASES = ("postgresql", "mariadb", "sqlite")
 STYLES = ("sync", "async")

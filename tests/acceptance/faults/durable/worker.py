@@ -31,8 +31,8 @@ from tests.acceptance.brokers.topics import group_of
 from tests.acceptance.faults.durable import shop
 from tests.acceptance.faults.durable.verdict import DELAY_SECONDS, Call
 from tests.acceptance.faults.failpoints import Failpoints, Trap
-from tests.tcp_gate import TcpGate
-from tests.waiting import wait_for
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import wait_for
 
 LEASE_SECONDS = 2
 FAILING = Call("batch", order=0, step=2)

@@ -21,7 +21,7 @@ from tests.acceptance.faults.kill.failpoint import RELAY, Failpoint
 from tests.acceptance.faults.rows import Rows
 from tests.acceptance.faults.stage import ShortLeases, Stage
 from tests.acceptance.faults.verdict import Verdict, judge
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 LEASE = dt.timedelta(seconds=1)
 POLL = dt.timedelta(seconds=0.2)

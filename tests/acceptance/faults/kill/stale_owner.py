@@ -14,7 +14,7 @@ from tests.acceptance.faults.kill.play import (
     UnreachedError,
 )
 from tests.acceptance.faults.verdict import Verdict
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 
 @attrs.frozen(kw_only=True)

@@ -16,7 +16,7 @@ from tests.acceptance.faults.durable.part import (
 from tests.acceptance.faults.neighbours.run import Run
 from tests.acceptance.faults.neighbours.scenarios import SCENARIOS
 from tests.acceptance.faults.neighbours.verdict import VIOLATIONS
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 DATABASES = ("postgresql", "mariadb")
 

@@ -27,7 +27,7 @@ from tests.acceptance.faults.failpoints import Failpoints
 from tests.acceptance.faults.shop import Moved, map_account
 from tests.acceptance.faults.stage import Stage
 from tests.acceptance.kinds.virtual_time import StoreInVirtualTime, VirtualTime
-from tests.databases import OutboxDatabase
+from tests.support.databases import OutboxDatabase
 
 _MOST_ROUNDS = 50_000
 _PATIENCE = dt.timedelta(seconds=0.5)

@@ -15,7 +15,7 @@ from tests.acceptance.faults.figures import Figures
 from tests.acceptance.faults.outage.absence import ROWS, absence
 from tests.acceptance.faults.outage.poison import poison
 from tests.acceptance.faults.stage import DATABASES
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 _HOUR = 3600.0
 _AT_ONCE = 3

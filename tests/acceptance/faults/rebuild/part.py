@@ -14,7 +14,7 @@ from tests.acceptance.faults.failpoints import Trap
 from tests.acceptance.faults.rebuild.processes import FAILPOINTS
 from tests.acceptance.faults.rebuild.run import COUNTS, VIOLATIONS, Run
 from tests.acceptance.faults.rebuild.service import Service
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 BROKERS = ("rocketmq", LOCAL)
 SCENARIOS = {

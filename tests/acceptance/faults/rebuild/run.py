@@ -18,7 +18,7 @@ from tests.acceptance.faults.durable.verdict import Call, Entry, judge
 from tests.acceptance.faults.failpoints import Trap
 from tests.acceptance.faults.rebuild import processes
 from tests.acceptance.faults.rebuild.service import JOURNALS, READ_MODEL, Base, Order, Service
-from tests.script import ROOT, child_environment
+from tests.support.script import ROOT, child_environment
 
 COUNTS = ("calls", "archived", "interrupted_loads")
 VIOLATIONS = ("missing", "applied_twice", "overtaken", "phantoms")

@@ -13,11 +13,11 @@ from tests.acceptance.faults.replicas.broker_run import BrokerRun
 from tests.acceptance.faults.replicas.local_run import LocalRun
 from tests.acceptance.faults.replicas.local_service import LocalService
 from tests.acceptance.faults.replicas.service import Service
-from tests.databases import own_database
 from tests.services import service as servers
 from tests.services.mariadb_replica import ReplicatedMariaDb, replicated_mariadb
 from tests.services.postgresql_standby import ReplicatedPostgreSql, replicated_postgresql
 from tests.services.rocketmq_controller import ReplicatedRocketMq, replicated_rocketmq
+from tests.support.databases import own_database
 
 Scenario = Callable[[Case, Path, ExitStack], dict[str, Any]]
 

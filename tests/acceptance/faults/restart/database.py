@@ -17,7 +17,7 @@ from tests.acceptance.faults.restart.steady_writer import SteadyWriter
 from tests.acceptance.faults.rows import Rows
 from tests.acceptance.faults.stage import ShortLeases, Stage, seconds_of
 from tests.acceptance.faults.verdict import judge
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 _LEASE = dt.timedelta(seconds=2)
 _POLL = dt.timedelta(seconds=0.5)

@@ -7,10 +7,10 @@ from urllib.parse import urlsplit
 
 import attrs
 
-from tests import servers
 from tests.services.catalogue import service
 from tests.services.error import ServiceError
 from tests.services.service import Service, ServiceState
+from tests.support import servers
 
 
 def _name_server_url() -> str:

@@ -13,15 +13,15 @@ from sqlalchemy import orm
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox, SqlAlchemyOutboxStore, create_sqlite_engine
-from tests import servers
 from tests.acceptance.faults.figures import Figures
 from tests.acceptance.faults.two_brokers import service
 from tests.acceptance.faults.two_brokers.service import METADATA, OUTBOX, SERIALIZER, Counter
 from tests.acceptance.tally import arrivals, tally
-from tests.script import ROOT, child_environment
 from tests.services.process import freeze
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
-from tests.waiting import holds
+from tests.support import servers
+from tests.support.script import ROOT, child_environment
+from tests.support.waiting import holds
 
 _IDS = range(1, 21)
 _DEADLINE = dt.timedelta(seconds=180)

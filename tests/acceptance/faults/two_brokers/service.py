@@ -22,8 +22,8 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcConfig, RocketMqGrpcEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_table
-from tests import servers
 from tests.acceptance.tally import Arrival
+from tests.support import servers
 
 
 class EvenCounted(DomainEvent, name="two-brokers.even"):

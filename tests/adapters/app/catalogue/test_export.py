@@ -14,10 +14,10 @@ import pytest
 from examples.checkout.composition_root import create_app
 from examples.checkout.settings import Settings
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests import servers
 from tests.adapters.app.catalogue.shop import ODD_NAME, OpaqueSerializer, Part, Placed, shop
 from tests.adapters.cli.test_commands import cli
-from tests.script import ROOT
+from tests.support import servers
+from tests.support.script import ROOT
 
 __all__ = ["cli"]
 

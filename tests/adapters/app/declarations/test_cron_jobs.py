@@ -24,8 +24,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.durable_brokers import Service
-from tests.waiting import eventually
+from tests.broker_suites.durable_brokers import Service
+from tests.support.waiting import eventually
 
 ONCE = Retry(attempts=1)
 POLLING = {"durable.poll-interval": "100ms", "outbox.poll-interval": "100ms"}

@@ -17,7 +17,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
 )
 from tests.adapters.sqlalchemy.durable.workflow import Moved, fire, outbox_events
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def step(tick):

@@ -31,7 +31,6 @@ from pragmatic_ddd_sqlalchemy import (
 )
 from pragmatic_ddd_sqlalchemy.operations.doctor import checks
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
-from tests import servers
 from tests.adapters.app.shop import (
     ASYNC_DRIVERS,
     FAST_RETRIES,
@@ -44,12 +43,13 @@ from tests.adapters.app.shop import (
     plain_app,
 )
 from tests.adapters.sqlalchemy.store.test_inserts_routing import role
-from tests.databases import EVERY_DATABASE, READ_COMMITTED, OutboxDatabase, own_database
 from tests.services.mariadb import SET_UP, MariaDb
 from tests.services.port import Port
 from tests.services.service import Service
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.databases import EVERY_DATABASE, READ_COMMITTED, OutboxDatabase, own_database
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 AN_HOUR = dt.timedelta(hours=1)
 on_servers = pytest.mark.parametrize("shared", EVERY_DATABASE[1:], indirect=True)

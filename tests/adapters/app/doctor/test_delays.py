@@ -8,9 +8,9 @@ import redis
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests import servers
 from tests.adapters.app.shop import Order, OrderEvent, database, plain_app
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

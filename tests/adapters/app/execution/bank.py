@@ -20,7 +20,7 @@ from pragmatic_ddd_app import (
 )
 from pragmatic_ddd_sqlalchemy.event_loops import can_await
 from tests.adapters.app.shop import column
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg"}
 

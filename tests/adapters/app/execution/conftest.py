@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.adapters.app.execution.bank import Account, Bank, Base
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 
 @pytest.fixture(scope="package")

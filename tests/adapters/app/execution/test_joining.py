@@ -22,7 +22,7 @@ from tests.adapters.app.execution.bank import (
     on_every_database,
     sync_only,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 class Rates:

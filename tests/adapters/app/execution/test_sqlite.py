@@ -20,7 +20,7 @@ from tests.adapters.app.execution.bank import (
     deposit_async,
 )
 from tests.adapters.app.shop import column
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def wait_for_queue(bank, length):

@@ -30,7 +30,7 @@ from tests.adapters.app.execution.bank import (
     on_servers,
     sync_only,
 )
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 
 @dataclasses.dataclass

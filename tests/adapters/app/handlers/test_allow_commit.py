@@ -30,7 +30,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 ONCE = Retry(attempts=1)

@@ -19,7 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 ONCE = Retry(attempts=1)
 

@@ -20,7 +20,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 # The id of the current session, how to end a session, and how to find it.
 STATEMENTS = {

@@ -31,8 +31,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
     states,
 )
-from tests.databases import EVERY_DATABASE
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE
+from tests.support.waiting import eventually
 
 on_mariadb = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

@@ -26,7 +26,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.test_errors_drivers import run
-from tests.waiting import eventually, holds
+from tests.support.waiting import eventually, holds
 
 CREATE_USER = {
     "postgresql": "CREATE ROLE {0} LOGIN PASSWORD '{0}' CONNECTION LIMIT {1}"

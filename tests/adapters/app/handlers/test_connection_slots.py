@@ -19,7 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_postgresql,
     publish,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 @on_postgresql

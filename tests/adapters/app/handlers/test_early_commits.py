@@ -33,8 +33,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, request_for
-from tests.databases import EVERY_DATABASE
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE
+from tests.support.waiting import eventually
 
 DONE = ("DONE", 0)
 DEAD = ("FAILED", 1)

@@ -22,7 +22,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
     states,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 LATER = Retry(first_delay=HOUR)
 

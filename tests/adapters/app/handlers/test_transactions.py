@@ -28,7 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 @on_every_database

@@ -33,7 +33,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
     rows,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 __all__ = ["cli"]
 

@@ -25,8 +25,8 @@ from pragmatic_ddd_app import Application, ForeignMessage, JavaBroadcastFormat, 
 from pragmatic_ddd_app.catalogue.asyncapi import asyncapi_of
 from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests import servers
 from tests.java_peer import VALUES, ZONE, Paid, Shipped, StockChanged
+from tests.support import servers
 
 
 class Sparse(DomainEvent, name="formats.sparse"):

@@ -23,7 +23,6 @@ from pragmatic_ddd_sqlalchemy import (
     watermark_table,
 )
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests import servers
 from tests.adapters.app.shop import (
     FAST_RETRIES,
     Base,
@@ -34,8 +33,9 @@ from tests.adapters.app.shop import (
     database,
     plain_app,
 )
-from tests.databases import EVERY_DATABASE
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.databases import EVERY_DATABASE
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
 

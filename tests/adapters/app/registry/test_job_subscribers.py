@@ -11,7 +11,6 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Job, Router, enqueue
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
-from tests import servers
 from tests.adapters.app.test_jobs import Write, commit, writing_router
 from tests.adapters.sqlalchemy.durable.service import (
     PATIENCE,
@@ -26,6 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
 )
 from tests.adapters.sqlalchemy.statements import statements_of
+from tests.support import servers
 
 _SUBSCRIPTIONS = "SELECT subscriber, event_type, is_paused FROM durable_subscription ORDER BY 1, 2"
 

@@ -25,7 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     plain_app,
     rows,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 LEASE = dt.timedelta(minutes=1)
 HEAD_START = dt.timedelta(seconds=head_start.HEAD_START_SECONDS)

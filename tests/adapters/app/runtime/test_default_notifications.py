@@ -35,9 +35,9 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.script import needs_fork, run_program
 from tests.services.disposable import disposable
-from tests.waiting import eventually, holds
+from tests.support.script import needs_fork, run_program
+from tests.support.waiting import eventually, holds
 
 pytestmark = on_postgresql
 

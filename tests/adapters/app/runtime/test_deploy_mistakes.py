@@ -13,7 +13,6 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, Job, Router, enqueue
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests import servers
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     PATIENCE,
@@ -23,8 +22,9 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_postgresql,
     rows,
 )
-from tests.databases import start_in_wal_mode, user_with
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.databases import start_in_wal_mode, user_with
+from tests.support.waiting import eventually
 
 _URLS = {"redis": servers.redis_url(), "rocketmq": f"rocketmq://{servers.rocketmq_name_server()}"}
 _BROKERS = [pytest.param(name, marks=pytest.mark.service(name)) for name in _URLS]

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.script import child_environment, needs_fork
+from tests.support.script import child_environment, needs_fork
 
 _WORKER = "tests.adapters.app.runtime.programs.forking_worker"
 

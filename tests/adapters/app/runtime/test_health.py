@@ -14,11 +14,11 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_local import CountingMetrics
-from tests import servers
 from tests.adapters.app.shop import FAST_RETRIES, Paid, an_app, database, plain_app
-from tests.script import child_environment, command_for
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.script import child_environment, command_for
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

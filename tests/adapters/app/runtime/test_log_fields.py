@@ -12,10 +12,10 @@ import redis
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application, Job, Retry, Router, enqueue
-from tests import servers
 from tests.adapters.sqlalchemy.durable.service import Step, publish
-from tests.script import ROOT
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.script import ROOT
+from tests.support.waiting import eventually
 
 SECRET = "4111-1111"
 _LOG = re.compile("logger|misuse")

@@ -16,8 +16,8 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IBroadcastMessenger
 from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID
 from pragmatic_ddd_local import InMemoryBroadcastMessenger
-from tests import servers
 from tests.adapters.app.shop import Order, Paid, an_app, database
+from tests.support import servers
 
 
 class PublicPaid(IntegrationEvent, name="app.public-paid"):

@@ -25,7 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     states,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 HOURLY = {"outbox.poll-interval": "1h", "durable.poll-interval": "1h"}
 WORKER = ["relay", "consume"]

@@ -17,9 +17,9 @@ import attrs
 import pytest
 import sqlalchemy as sa
 
-from tests import servers
-from tests.databases import own_database
-from tests.script import child_environment, needs_fork
+from tests.support import servers
+from tests.support.databases import own_database
+from tests.support.script import child_environment, needs_fork
 
 pytestmark = needs_fork
 

@@ -7,9 +7,9 @@ import pytest
 
 from pragmatic_ddd_app import Retry
 from tests.adapters.sqlalchemy.durable.service import Step, an_app, publish, rows, states
-from tests.child import started
-from tests.script import run_program
-from tests.waiting import eventually
+from tests.support.child import started
+from tests.support.script import run_program
+from tests.support.waiting import eventually
 
 IMPATIENT = {"durable.shutdown-timeout": "0s", "durable.lease": "1s"}
 

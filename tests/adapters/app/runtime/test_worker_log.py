@@ -18,8 +18,8 @@ from pragmatic_ddd_cli.terminal import set_up_logging
 from tests.adapters.sqlalchemy.durable.fixtures import database, database_named, new_engine
 from tests.adapters.sqlalchemy.durable.service import HOUR, Note, Step, an_app, publish, rows
 from tests.adapters.sqlalchemy.durable.workflow import idle
-from tests.script import ROOT
-from tests.waiting import eventually
+from tests.support.script import ROOT
+from tests.support.waiting import eventually
 
 __all__ = ["database", "database_named", "new_engine"]
 

@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.adapters.app.scopes.host import Base, Host, Write
-from tests.databases import own_database, start_in_wal_mode
+from tests.support.databases import own_database, start_in_wal_mode
 
 
 @pytest.fixture(scope="package")

@@ -15,7 +15,7 @@ from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.app.execution.bank import ASYNC_DRIVERS
 from tests.adapters.app.shop import column
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 TWICE = Retry(attempts=2, first_delay=dt.timedelta(milliseconds=1))
 

@@ -13,8 +13,8 @@ from pragmatic_ddd_app import Application, Job, Router, SessionScope, enqueue
 from pragmatic_ddd_app.session_arguments import outbox_of, sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.misuse import misuse
-from tests.waiting import eventually
-from tests.warning_codes import warning_codes
+from tests.support.waiting import eventually
+from tests.support.warning_codes import warning_codes
 
 
 class SendMail(Job, name="flask.send-mail"):

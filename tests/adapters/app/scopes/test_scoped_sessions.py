@@ -14,10 +14,10 @@ from sqlalchemy import orm
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import ClaimLostError, SubscriptionError
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater, SessionScope, enqueue
-from tests import servers
 from tests.adapters.app.scopes.host import Note, Write, on_every_database, sync_only
-from tests.databases import EVERY_DATABASE
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.databases import EVERY_DATABASE
+from tests.support.waiting import eventually
 
 
 def declare_two_steps(host):

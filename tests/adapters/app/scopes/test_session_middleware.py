@@ -10,7 +10,7 @@ from sqlalchemy import orm
 from pragmatic_ddd_app import Retry, SessionScope
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.app.scopes.host import Note, Write, on_every_database, sync_only
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 on_postgresql = pytest.mark.parametrize("url", EVERY_DATABASE[1:2], indirect=True)
 

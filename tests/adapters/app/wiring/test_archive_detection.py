@@ -17,7 +17,7 @@ from pragmatic_ddd_sqlalchemy import (
 )
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.adapters.app.shop import an_app
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from pragmatic_ddd_rabbitmq import RabbitMqConfig
 from pragmatic_ddd_redis import RedisConfig
 from pragmatic_ddd_redis.inbox_cache import RedisInboxCache
 from pragmatic_ddd_rocketmq import RocketMqConfig
-from tests.passwords import assert_hidden, passwords
+from tests.support.passwords import assert_hidden, passwords
 
 
 def config_of(url, settings=None):

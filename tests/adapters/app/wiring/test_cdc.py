@@ -17,9 +17,9 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_cdc.transforms import routed_topic
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests import servers
 from tests.adapters.app.shop import Order, Paid, an_app, column, database
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 needs_postgresql = pytest.mark.service("postgresql")
 

@@ -17,10 +17,10 @@ from pragmatic_ddd_sqlalchemy import (
     make_sqlite_safe,
     outbox_archive_table,
 )
-from tests import databases
 from tests.adapters.app.shop import ASYNC_DRIVERS, Paid, column, database, plain_app
-from tests.databases import EVERY_DATABASE, OutboxDatabase
-from tests.waiting import eventually
+from tests.support import databases
+from tests.support.databases import EVERY_DATABASE, OutboxDatabase
+from tests.support.waiting import eventually
 
 _AN_HOUR = dt.timedelta(hours=1)
 

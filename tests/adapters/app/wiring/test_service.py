@@ -32,7 +32,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     rows,
 )
-from tests.servers import redis_url
+from tests.support.servers import redis_url
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 _SLOW_SERVERS = [

@@ -7,7 +7,7 @@ import sys
 
 from pragmatic_ddd.errors import BrokerUnavailableError
 from tests.adapters.kafka.shop import OrderPaid, a_stored_event, an_event_manager, unique
-from tests.forked import exit_codes, in_child
+from tests.support.forked import exit_codes, in_child
 
 
 def publish_in_a_forked_child(topic):

@@ -15,7 +15,7 @@ from tests.adapters.rabbitmq.shop import (
     an_order_paid,
     stored,
 )
-from tests.forked import exit_codes, in_child
+from tests.support.forked import exit_codes, in_child
 
 exchange = os.environ["EXCHANGE"]
 group = os.environ["GROUP"]

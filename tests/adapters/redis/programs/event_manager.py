@@ -2,7 +2,7 @@
 
 from pragmatic_ddd.errors import BrokerUnavailableError
 from tests.adapters.redis.shop import a_stored_event, an_event_manager, unique
-from tests.forked import exit_codes, in_child
+from tests.support.forked import exit_codes, in_child
 
 
 def publish_in_forked_children():

@@ -17,7 +17,7 @@ from tests.adapters.rocketmq.earlier_events import queues
 from tests.adapters.rocketmq.letters import ids
 from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager, unique
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 MARKS = [pytest.mark.slow, pytest.mark.service("rocketmq"), pytest.mark.timeout(900)]
 

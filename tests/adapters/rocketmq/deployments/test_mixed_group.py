@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests import child
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
 from tests.java_peer import orderly_member
 from tests.services.rocketmq_cluster import disposable_cluster
+from tests.support import child
 
 pytestmark = MARKS
 

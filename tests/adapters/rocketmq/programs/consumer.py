@@ -24,7 +24,7 @@ from tests.adapters.rocketmq.shop import (
     unique,
     warm_up,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 TOPIC = os.environ["TOPIC"]
 logging.basicConfig(level=logging.WARNING, stream=sys.stdout, format="%(levelname)s %(message)s")

@@ -12,7 +12,7 @@ from tests.adapters.rocketmq.shop import OrderPaid, a_config, an_event_manager, 
 from tests.adapters.rocketmq.stand_in import renaming_name_server
 from tests.services.admin import create_topic
 from tests.services.rocketmq import broker_port, name_server_port
-from tests.waiting import holds
+from tests.support.waiting import holds
 
 PATIENCE = dt.timedelta(seconds=40)  # less than the lifetime of a lock
 

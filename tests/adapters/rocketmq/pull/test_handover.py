@@ -8,13 +8,13 @@ import pytest
 from pragmatic_ddd_rocketmq.pull import broker_reader, queue_reader
 from pragmatic_ddd_rocketmq.pull.session import GroupSession, RequestRejectedError
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, Response, ResponseCode
-from tests import child
 from tests.adapters.rocketmq.pull.group import Handler, eventually
 from tests.adapters.rocketmq.pull.test_frames import a_reader
 from tests.adapters.rocketmq.stand_in import renaming_name_server
-from tests.script import run_program
 from tests.services.rocketmq import broker_port, name_server_port
-from tests.tcp_gate import TcpGate
+from tests.support import child
+from tests.support.script import run_program
+from tests.support.tcp_gate import TcpGate
 
 _PROGRAMS = "tests.adapters.rocketmq.pull.programs.handover"
 

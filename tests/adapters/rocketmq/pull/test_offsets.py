@@ -6,7 +6,7 @@ from pragmatic_ddd_rocketmq.pull import queue_reader
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, ResponseCode
 from tests.adapters.rocketmq.pull.group import Handler, eventually
 from tests.services.rocketmq import broker_port
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("rocketmq-broker")
 

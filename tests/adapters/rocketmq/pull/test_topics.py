@@ -6,7 +6,7 @@ from tests.adapters.rocketmq.pull.group import Handler, eventually
 from tests.adapters.rocketmq.shop import unique
 from tests.services.admin import create_topic
 from tests.services.rocketmq import name_server_port
-from tests.tcp_gate import TcpGate
+from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("rocketmq-broker")
 

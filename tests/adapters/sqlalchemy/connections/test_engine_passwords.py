@@ -5,7 +5,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import check_same_database, refuse_unsafe
-from tests.passwords import assert_hidden
+from tests.support.passwords import assert_hidden
 
 PASSWORD = "zqjjjj&zqkkkk=zqvvvv"
 URL = f"postgresql+psycopg://ops@127.0.0.1:1/shop?password={PASSWORD}"

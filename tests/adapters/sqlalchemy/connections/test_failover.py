@@ -24,7 +24,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy.connections.engine import create_memory_engine, make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.errors import is_read_only
-from tests.databases import (
+from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
     outbox_database,

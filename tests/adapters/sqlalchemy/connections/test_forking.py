@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.script import needs_fork, run_program
+from tests.support.script import needs_fork, run_program
 
 _PROGRAMS = "tests.adapters.sqlalchemy.connections.programs.forking"
 

@@ -17,14 +17,14 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.outbox import OutboxRelay
 from tests.adapters.sqlalchemy.connections.process_shop import FileBroker
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.databases import (
+from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
     outbox_database,
     postgresql_engine,
     sqlite_engine,
 )
-from tests.script import needs_fork, run_program
+from tests.support.script import needs_fork, run_program
 from tests.unit.application.outbox.builders import eventually
 
 pytestmark = pytest.mark.extended

@@ -9,8 +9,8 @@ from pragmatic_ddd.errors import IdAllocationError, OutboxStoreError
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy import SqlAlchemySegmentAllocator, id_segment_table
 from pragmatic_ddd_sqlalchemy.connections.timeouts import _shut_down_socket
-from tests import servers
-from tests.databases import mariadb_engine, outbox_database
+from tests.support import servers
+from tests.support.databases import mariadb_engine, outbox_database
 
 _SET, _RESET = 1, 2
 

@@ -12,9 +12,9 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, faile
 from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_sqlalchemy import validate_schema
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests import servers
 from tests.adapters.sqlalchemy.outboxes import mariadb_engine_speaking, set_on_connect
-from tests.databases import (
+from tests.support import servers
+from tests.support.databases import (
     OutboxDatabase,
     is_mysql,
     mariadb_engine,

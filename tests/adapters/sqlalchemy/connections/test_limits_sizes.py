@@ -16,7 +16,7 @@ from tests.adapters.sqlalchemy.outboxes import (
     lax_mariadb_engine,
     stored_bytes,
 )
-from tests.databases import OutboxDatabase, mariadb_engine, outbox_database
+from tests.support.databases import OutboxDatabase, mariadb_engine, outbox_database
 
 SIZES = (65_535, 65_536, 1_000_000)
 

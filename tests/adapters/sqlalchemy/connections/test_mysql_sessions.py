@@ -25,8 +25,8 @@ from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransaction
 from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.databases import mariadb_engine, outbox_database
-from tests.waiting import eventually
+from tests.support.databases import mariadb_engine, outbox_database
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("mariadb")
 every_driver = pytest.mark.parametrize("driver", ["pymysql", "aiomysql", "asyncmy"])

@@ -23,8 +23,13 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, confirms
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_memory_engine
-from tests import servers
-from tests.databases import OutboxDatabase, mariadb_engine, outbox_database, postgresql_engine
+from tests.support import servers
+from tests.support.databases import (
+    OutboxDatabase,
+    mariadb_engine,
+    outbox_database,
+    postgresql_engine,
+)
 from tests.unit.application.outbox.builders import eventually, push, seconds
 
 

@@ -11,8 +11,8 @@ from pragmatic_ddd_sqlalchemy.connections.timeouts import (
     SessionState,
 )
 from tests.adapters.sqlalchemy.durable.service import rows
-from tests.databases import mariadb_engine, outbox_database
-from tests.waiting import eventually
+from tests.support.databases import mariadb_engine, outbox_database
+from tests.support.waiting import eventually
 
 
 @pytest.mark.service("mariadb")

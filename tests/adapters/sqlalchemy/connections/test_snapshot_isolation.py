@@ -17,7 +17,7 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     send,
     timer_names,
 )
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

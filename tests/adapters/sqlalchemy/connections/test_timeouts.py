@@ -12,9 +12,9 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_sqlalchemy.backends.interfaces.server import optional_statements
 from pragmatic_ddd_sqlalchemy.backends.selection import server_of
 from pragmatic_ddd_sqlalchemy.connections.timeouts import _session_of, _terminate
-from tests import servers
 from tests.acceptance.faults.silent_database import MOMENTS, behind_a_gate, play
-from tests.databases import mariadb_engine, outbox_database
+from tests.support import servers
+from tests.support.databases import mariadb_engine, outbox_database
 from tests.unit.application.outbox.builders import a_message, eventually, seconds
 
 _CONFIG = OutboxRelayConfig(

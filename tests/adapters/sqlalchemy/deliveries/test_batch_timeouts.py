@@ -19,7 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     states,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def store_backlog(app, database, labels):

@@ -39,7 +39,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     labels,
     request_for,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 CLAIMED = "SELECT claimed FROM durable_queue ORDER BY claimed"
 

@@ -29,7 +29,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
 from tests.adapters.sqlalchemy.durable.workflow import Parcel
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.benchmarks.whole_path.proxy import CountingProxy, PostgresqlParser
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 COPY_TIMER = """
 INSERT INTO durable_timer (owner_key, name, outbox, kind, message_id, aggregate_type, aggregate_id,

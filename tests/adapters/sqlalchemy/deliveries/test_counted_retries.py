@@ -19,7 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 # The handler's request takes precedence over both the backoff and the list.
 THRICE = Retry(attempts=3, first_delay=100 * HOUR, give_up_on=(Exception,))

@@ -24,7 +24,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events, finish
 from tests.adapters.sqlalchemy.durable.workflow import idle
-from tests.waiting import eventually, holds
+from tests.support.waiting import eventually, holds
 
 ONCE = Retry(attempts=1)
 

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from tests.adapters.sqlalchemy.durable.service import TABLES, change, pass_time, rows
 from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, labels
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

@@ -31,8 +31,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 ONCE = Retry(attempts=1)
 

@@ -32,7 +32,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     request_for,
 )
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 class Send(Job, name="fairness.send"):

@@ -28,7 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.workflow import idle
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 ONCE = Retry(attempts=1)
 

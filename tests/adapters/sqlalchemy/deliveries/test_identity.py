@@ -14,7 +14,6 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests import servers
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -28,7 +27,8 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
 from tests.adapters.sqlalchemy.durable.workflow import Parcel, idle
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 NAMES = {
     "step": ("step", "old-step"),

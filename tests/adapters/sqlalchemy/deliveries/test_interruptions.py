@@ -25,7 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events
 from tests.adapters.sqlalchemy.durable.workflow import idle
 from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 ONCE = Retry(attempts=1)
 NO_GRACE = {"durable.shutdown-timeout": "0s"}

@@ -21,7 +21,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 class Solve(Job, name="durable.solve"):

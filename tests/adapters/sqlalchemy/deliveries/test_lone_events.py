@@ -24,8 +24,8 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     request_for,
 )
 from tests.adapters.sqlalchemy.statements import rows_read_on_mysql, statements_of
-from tests.databases import EVERY_DATABASE
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

@@ -37,7 +37,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, labels
 from tests.adapters.sqlalchemy.durable.workflow import Parcel
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = on_postgresql
 

@@ -13,8 +13,8 @@ from tests.adapters.sqlalchemy.durable.service import Base, Step, an_app, rows
 from tests.adapters.sqlalchemy.durable.store_steps import events, finish, request_for
 from tests.adapters.sqlalchemy.durable.workflow import Parcel
 from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser
-from tests.databases import EVERY_DATABASE
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 on_every_driver = pytest.mark.parametrize("driver", ["pymysql", "aiomysql", "asyncmy"])

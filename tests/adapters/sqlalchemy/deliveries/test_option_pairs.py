@@ -31,7 +31,7 @@ from tests.adapters.sqlalchemy.deliveries.pair_workload import (
     planned_faults,
 )
 from tests.adapters.sqlalchemy.durable.service import HOUR, MILLISECOND, rows
-from tests.databases import own_database, start_in_wal_mode
+from tests.support.databases import own_database, start_in_wal_mode
 
 DEPENDENCY = "dependency"
 APPLICATIONS = 3

@@ -22,8 +22,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_servers,
     rows,
 )
-from tests.databases import age_rows
-from tests.waiting import wait_for
+from tests.support.databases import age_rows
+from tests.support.waiting import wait_for
 
 _EVENT_COUNT = 16
 _UNCONFIRMED = 2

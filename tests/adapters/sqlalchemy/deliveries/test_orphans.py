@@ -22,7 +22,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, finish, labels
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = on_every_database
 

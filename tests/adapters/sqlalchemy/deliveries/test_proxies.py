@@ -24,7 +24,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, finish
 from tests.adapters.sqlalchemy.durable.workflow import Parcel, fire, make_due, outbox_events
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

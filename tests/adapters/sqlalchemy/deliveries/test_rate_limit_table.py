@@ -29,7 +29,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     on_postgresql,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 TABLE = rate_limit_table(sa.MetaData())
 BURSTS = burst_table(sa.MetaData())

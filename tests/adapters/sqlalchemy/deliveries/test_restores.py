@@ -30,8 +30,8 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, finish
 from tests.adapters.sqlalchemy.durable.workflow import Parcel, fire, idle, outbox_events
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.databases import EVERY_DATABASE
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE
+from tests.support.waiting import eventually
 
 MIDNIGHT = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
 BROADCAST = {"occurred-at": "2030-01-01T00:00:00Z"}

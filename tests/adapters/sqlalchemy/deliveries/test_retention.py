@@ -24,7 +24,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.workflow import Begun, Moved, a_saga_app, idle, logs, send
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def days_ago(days):

@@ -30,7 +30,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
     rows,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def _driver(database, driver, *marks):

@@ -24,8 +24,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events
-from tests.shortcuts import switch_off_shortcuts
-from tests.waiting import eventually
+from tests.support.shortcuts import switch_off_shortcuts
+from tests.support.waiting import eventually
 
 DELIVERIES = TABLES.deliveries
 SECONDS = PATIENCE.total_seconds()

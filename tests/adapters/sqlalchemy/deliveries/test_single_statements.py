@@ -28,7 +28,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     labels,
     request_for,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = on_postgresql
 

@@ -46,9 +46,9 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
-from tests.databases import EVERY_DATABASE, own_database
-from tests.shortcuts import switch_off_shortcuts
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.shortcuts import switch_off_shortcuts
+from tests.support.waiting import eventually
 
 SECOND = dt.timedelta(seconds=1)
 DEAD = DeliveryResult(status=DeliveryStatus.FAILED, error="né\0 🙂", traceback="'\\%", counted=True)

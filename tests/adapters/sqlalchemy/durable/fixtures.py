@@ -14,7 +14,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.sqlalchemy.durable.service import GROUP, HOUR, TABLES, Base, an_app
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, finish
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 
 @pytest.fixture(scope="module")

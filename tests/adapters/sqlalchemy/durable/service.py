@@ -9,7 +9,7 @@ from sqlalchemy import orm
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import durable_tables
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 GROUP = "shop"
 PLAIN_GROUP = "outbox_message"  # without a broker, the plain constructor uses its outbox's name

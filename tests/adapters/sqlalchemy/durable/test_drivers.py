@@ -19,7 +19,7 @@ from pragmatic_ddd_app import Application, Job, Retry, Router, Versioned, enqueu
 from tests.adapters.sqlalchemy.deliveries.pair_workload import OutageError, RejectedError
 from tests.adapters.sqlalchemy.deliveries.test_option_pairs import DEPENDENCY, OPTIONS
 from tests.adapters.sqlalchemy.durable.service import HOUR, MILLISECOND, rows
-from tests.databases import own_database
+from tests.support.databases import own_database
 
 # By database, each driver's URL scheme and module.
 DRIVERS = {

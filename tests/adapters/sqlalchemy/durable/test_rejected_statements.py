@@ -22,7 +22,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     rows,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 MISTAKE = "SELECT no_such_function()"
 

@@ -13,8 +13,8 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd.testing.inbox import an_arrival
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.databases import postgresql_engine
-from tests.inboxes import inbox_database
+from tests.support.databases import postgresql_engine
+from tests.support.inboxes import inbox_database
 
 pytestmark = pytest.mark.service("postgresql")
 

@@ -19,8 +19,8 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.models import OrderPaid, OrderPlaced, outbox_message
 from tests.adapters.sqlalchemy.test_event_places import Ground, ground
-from tests.databases import sqlite_engine
-from tests.inboxes import InboxDatabase, inbox_database
+from tests.support.databases import sqlite_engine
+from tests.support.inboxes import InboxDatabase, inbox_database
 
 __all__ = ["ground"]
 

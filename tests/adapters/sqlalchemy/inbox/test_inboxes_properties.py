@@ -18,7 +18,7 @@ from pragmatic_ddd.ports.event_place import BEFORE_ALL
 from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH, PREVIOUS_PLACE
 from pragmatic_ddd_local import InMemoryInboxCache
 from pragmatic_ddd_sqlalchemy import create_memory_engine
-from tests.inboxes import InboxDatabase, inbox_database
+from tests.support.inboxes import InboxDatabase, inbox_database
 
 
 class Counted(DomainEvent, name="test.inbox.counted"):

@@ -14,8 +14,8 @@ from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.databases import sqlite_engine
-from tests.inboxes import InboxDatabase, inbox_database
+from tests.support.databases import sqlite_engine
+from tests.support.inboxes import InboxDatabase, inbox_database
 
 
 @pytest.fixture(params=EVERY_DATABASE)

@@ -28,9 +28,9 @@ from pragmatic_ddd_sqlalchemy.event_loops import (
 )
 from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
 from tests.adapters.sqlalchemy.outboxes import engine_of, set_on_connect
-from tests.inboxes import InboxDatabase, inbox_database
 from tests.services.disposable import disposable
-from tests.tcp_gate import TcpGate
+from tests.support.inboxes import InboxDatabase, inbox_database
+from tests.support.tcp_gate import TcpGate
 from tests.unit.application.outbox.builders import eventually
 
 _SERVICES = {"postgresql": "postgresql", "mysql": "mariadb", "sqlite": "sqlite"}

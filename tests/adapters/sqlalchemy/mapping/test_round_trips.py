@@ -34,7 +34,7 @@ from tests.adapters.sqlalchemy.mapping.tours import (
     TourId,
     Visit,
 )
-from tests.warning_codes import warning_codes
+from tests.support.warning_codes import warning_codes
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 PRICE = Money(amount=Decimal("99.50"), currency=Currency.EUR)

@@ -29,7 +29,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import SHIP
 from tests.adapters.sqlalchemy.operations.shop import RETRY
-from tests.script import ROOT, child_environment
+from tests.support.script import ROOT, child_environment
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 

@@ -35,7 +35,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     request_for,
 )
 from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 SHIP_PAGE = f"/subscriber?subscriber=ship&consumer_group={GROUP}"
 LATEST = attrs.evolve(

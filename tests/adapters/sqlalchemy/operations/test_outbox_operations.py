@@ -13,8 +13,8 @@ from pragmatic_ddd.ports import OutboxStatus, Receipt
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
 from tests.adapters.sqlalchemy.outboxes import lasting_outbox  # noqa: F401
-from tests.databases import outbox_database, sqlite_engine
-from tests.waiting import eventually
+from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.waiting import eventually
 
 AN_HOUR = dt.timedelta(hours=1)
 TOKYO = dt.timezone(dt.timedelta(hours=9))

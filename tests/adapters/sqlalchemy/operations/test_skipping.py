@@ -29,7 +29,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events, finish, labels
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 WHY = {"by": "ops", "reason": "hangs"}
 

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.identifiers import SegmentIdGenerator
 from pragmatic_ddd_sqlalchemy import SqlAlchemySegmentAllocator, id_segment_table, make_sqlite_safe
-from tests.forked import exit_codes, in_child
+from tests.support.forked import exit_codes, in_child
 
 
 @attrs.define(eq=False)

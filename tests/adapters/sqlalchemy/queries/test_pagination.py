@@ -19,7 +19,7 @@ from pragmatic_ddd.ports import PageRequest, ScrollPosition
 from pragmatic_ddd_sqlalchemy import Keyset, OrderedQuery
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.outboxes import engine_of
-from tests.databases import is_mysql
+from tests.support.databases import is_mysql
 
 _metadata = sa.MetaData()
 _parcel = sa.Table(

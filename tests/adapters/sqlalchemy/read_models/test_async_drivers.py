@@ -19,7 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
 )
 from tests.adapters.sqlalchemy.read_models.journal import TOTALS, Note, archive, run, service
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 FAR_EAST = {
     "asyncpg": {"server_settings": {"timezone": "Asia/Tokyo"}},

@@ -6,7 +6,6 @@ import uuid
 import pytest
 import sqlalchemy as sa
 
-from tests import servers
 from tests.adapters.sqlalchemy.durable.service import (
     PATIENCE,
     an_app,
@@ -32,7 +31,8 @@ from tests.adapters.sqlalchemy.read_models.journal import (
 )
 from tests.adapters.sqlalchemy.read_models.test_loading import after_batch
 from tests.adapters.sqlalchemy.read_models.test_rebuilding import delete
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

@@ -34,7 +34,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     service,
     store_live,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 FAR_AHEAD = dt.datetime(2100, 1, 1, tzinfo=dt.UTC)
 

@@ -25,8 +25,8 @@ from tests.adapters.sqlalchemy.read_models.journal import (
 from tests.adapters.sqlalchemy.read_models.test_erased_events import erase
 from tests.adapters.sqlalchemy.read_models.test_operating import findings
 from tests.adapters.sqlalchemy.read_models.test_rebuilding import delete, is_requested
-from tests.databases import EVERY_DATABASE
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

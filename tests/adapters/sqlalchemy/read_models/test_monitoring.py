@@ -15,7 +15,6 @@ from pragmatic_ddd_app.runtime.read_model_loop import ReadModelLoop
 from pragmatic_ddd_cli import rebuild
 from pragmatic_ddd_sqlalchemy.read_models import states
 from pragmatic_ddd_sqlalchemy.read_models.loader import Loader
-from tests import servers
 from tests.adapters.app.runtime.test_waiting import commit
 from tests.adapters.sqlalchemy.durable.service import HOUR, PATIENCE, Step, an_app, change, rows
 from tests.adapters.sqlalchemy.read_models.journal import (
@@ -29,7 +28,8 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     run,
     store_live,
 )
-from tests.waiting import eventually
+from tests.support import servers
+from tests.support.waiting import eventually
 
 IS_JOURNAL = TABLES.deliveries.c.subscriber == "journal"
 

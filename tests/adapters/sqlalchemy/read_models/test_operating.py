@@ -17,7 +17,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     service,
     store_live,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def status_of(app):

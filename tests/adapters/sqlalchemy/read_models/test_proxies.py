@@ -10,7 +10,7 @@ from tests.adapters.sqlalchemy.deliveries.test_proxies import proxied
 from tests.adapters.sqlalchemy.durable.service import HOUR, PATIENCE, notes, publish
 from tests.adapters.sqlalchemy.read_models.journal import TABLES, a_loader, run
 from tests.adapters.sqlalchemy.read_models.test_erased_events import erase
-from tests.databases import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 
 __all__ = ["proxied"]
 

@@ -31,7 +31,7 @@ from tests.adapters.sqlalchemy.operations.moving.test_moves import (
     expire_heartbeats,
     slow_on_servers,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 class Base(orm.DeclarativeBase):

@@ -39,7 +39,7 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     send,
     timer_names,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from pragmatic_ddd_app import (
     commands_in,
     invariant,
 )
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 
 class Mounted(DomainEvent, name="disk.mounted"):

@@ -17,7 +17,7 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.databases import any_shop, shop
 from tests.adapters.sqlalchemy.models import Order
 from tests.adapters.sqlalchemy.shop import RecordingEagerPath, Shop
-from tests.script import run_program
+from tests.support.script import run_program
 
 __all__ = ["any_shop", "shop"]
 

@@ -18,14 +18,14 @@ from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseCh
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.adapters.sqlalchemy.dialects.statement_costs import (
+from tests.adapters.sqlalchemy.outboxes import engine_of
+from tests.adapters.sqlalchemy.query_plans.statement_costs import (
     MariaDbMeter,
     PostgreSqlMeter,
     costs_of,
 )
-from tests.adapters.sqlalchemy.outboxes import engine_of
-from tests.databases import outbox_database, sqlite_engine
-from tests.waiting import eventually
+from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.waiting import eventually
 
 ZERO = dt.timedelta()
 LONG_AGO = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)

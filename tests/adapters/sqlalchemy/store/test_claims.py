@@ -18,10 +18,10 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, message_ids
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.store import claims
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests import databases
 from tests.adapters.sqlalchemy.outboxes import outbox
 from tests.adapters.sqlalchemy.statements import once_after
-from tests.databases import (
+from tests.support import databases
+from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
     outbox_database,

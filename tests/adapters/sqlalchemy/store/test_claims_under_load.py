@@ -12,7 +12,12 @@ import pytest
 import sqlalchemy as sa
 
 from tests.adapters.sqlalchemy.store.traffic import Traffic
-from tests.databases import mariadb_engine, outbox_database, postgresql_engine, sqlite_engine
+from tests.support.databases import (
+    mariadb_engine,
+    outbox_database,
+    postgresql_engine,
+    sqlite_engine,
+)
 
 _EVENTS = int(os.environ.get("EVENTS", "450"))
 

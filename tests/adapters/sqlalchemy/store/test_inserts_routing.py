@@ -16,7 +16,7 @@ from pragmatic_ddd.application.outbox import EagerOutboxPublisher, EventEncoding
 from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 
 class Noted(DomainEvent, name="tenants.noted"):

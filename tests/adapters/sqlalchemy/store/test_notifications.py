@@ -23,11 +23,11 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.backends.postgresql import notifications as postgresql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.notifications import channel_of
 from pragmatic_ddd_sqlalchemy.store import listener, notifications
-from tests import databases, servers
 from tests.adapters.app.shop import Order, an_app, database
-from tests.script import needs_fork, run_program
-from tests.tcp_gate import TcpGate
-from tests.waiting import eventually
+from tests.support import databases, servers
+from tests.support.script import needs_fork, run_program
+from tests.support.tcp_gate import TcpGate
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("postgresql")
 

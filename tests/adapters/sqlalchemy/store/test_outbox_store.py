@@ -27,7 +27,7 @@ from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import MySqlDialect
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.databases import (
+from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
     outbox_database,

@@ -21,7 +21,7 @@ from pragmatic_ddd.ports.outbox_message import (
 )
 from pragmatic_ddd.testing.messages import a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.databases import OutboxDatabase
+from tests.support.databases import OutboxDatabase
 
 _HOT_AGGREGATES = 10
 _FAILING_SENDS = 0.05

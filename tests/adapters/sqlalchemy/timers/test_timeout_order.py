@@ -27,7 +27,7 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     make_due,
     send,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 TIMED_OUT = "later timeout+echo"
 

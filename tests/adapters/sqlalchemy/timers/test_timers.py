@@ -40,7 +40,7 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     timer_names,
 )
 from tests.adapters.sqlalchemy.statements import statements_of
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def add(app, *names, number=1, **when):

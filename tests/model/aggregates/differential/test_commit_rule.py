@@ -13,13 +13,13 @@ from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd_sqlalchemy.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.unstored import dismiss_all
-from tests.databases import EVERY_DATABASE, own_database, start_in_wal_mode
 from tests.model.aggregates.differential.entry_points import Command, Service
 from tests.model.aggregates.differential.rows import Rows
 from tests.model.aggregates.differential.scenario import draw_scenario
 from tests.model.aggregates.differential.styles import DEFAULT_NOTES
 from tests.model.aggregates.differential.verdict import find_fault
 from tests.model.aggregates.engines import async_engine
+from tests.support.databases import EVERY_DATABASE, own_database, start_in_wal_mode
 
 _FIRST_SEED = int(os.environ.get("SEED") or 1000)
 _COMMANDS = int(os.environ.get("COMMANDS") or 2000)

@@ -11,7 +11,7 @@ from pragmatic_ddd.application.configuration import (
     bind,
 )
 from pragmatic_ddd.errors import ConfigurationError
-from tests.passwords import assert_hidden, passwords
+from tests.support.passwords import assert_hidden, passwords
 
 
 @attrs.frozen(kw_only=True)

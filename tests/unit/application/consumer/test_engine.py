@@ -38,7 +38,7 @@ from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests import waiting
+from tests.support import waiting
 
 _LONG = dt.timedelta(seconds=30)
 _SHORT = dt.timedelta(milliseconds=1)

@@ -40,8 +40,8 @@ from pragmatic_ddd.ports import (
 )
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.forked import exit_codes, in_child
-from tests.script import needs_fork
+from tests.support.forked import exit_codes, in_child
+from tests.support.script import needs_fork
 
 IN_A_LIST = Durability(
     name="list",

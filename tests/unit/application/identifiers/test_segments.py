@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from pragmatic_ddd.application.identifiers import SegmentIdGenerator, segments
 from pragmatic_ddd.errors import IdAllocationError, UnknownIdSequenceError
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
-from tests.script import needs_fork
+from tests.support.script import needs_fork
 from tests.unit.application.identifiers.fakes import (
     AWAY,
     LaterThreads,

@@ -26,7 +26,7 @@ from pragmatic_ddd.ports import (
 )
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_local import InMemoryOutboxStore
-from tests import waiting
+from tests.support import waiting
 
 DEADLINE = dt.timedelta(seconds=30)
 FAR_AWAY = 1e9

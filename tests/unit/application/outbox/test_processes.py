@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.script import needs_fork, run_program
+from tests.support.script import needs_fork, run_program
 
 pytestmark = pytest.mark.extended
 

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_cli import main
 from tests.adapters.sqlalchemy.durable.service import Step, an_app, publish, states
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 _FOREVER_SECONDS = 600
 

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.connections import forking
-from tests.forked import exit_codes, in_child
+from tests.support.forked import exit_codes, in_child
 
 forking._MAX_WAIT_SECONDS = 0.5  # then it warns
 in_use = create_sqlite_engine(os.environ["FOLDER"] + "/in_use.db")

@@ -29,7 +29,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import events
 from tests.adapters.sqlalchemy.durable.workflow import Begun, a_saga_app, idle, send
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 __all__ = ["transactions"]
 

@@ -46,8 +46,8 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, finish
 from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
-from tests.databases import user_with
-from tests.waiting import eventually
+from tests.support.databases import user_with
+from tests.support.waiting import eventually
 
 WHY = {"by": "ops", "reason": "mistake"}
 NEWSLETTERS = MessageFilter(event_type="cancel.newsletter")

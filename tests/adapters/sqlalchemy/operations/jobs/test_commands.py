@@ -5,7 +5,7 @@ import pytest
 from pragmatic_ddd_sqlalchemy.operations.jobs import search
 from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, change, on_postgresql
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
-from tests.databases import user_with
+from tests.support.databases import user_with
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 

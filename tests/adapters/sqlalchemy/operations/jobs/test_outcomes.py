@@ -20,8 +20,8 @@ from tests.adapters.sqlalchemy.durable.service import (
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SLOW_ORDER, SendReceipt
 from tests.adapters.sqlalchemy.operations.shop import RETRY
-from tests.databases import user_with
-from tests.waiting import eventually
+from tests.support.databases import user_with
+from tests.support.waiting import eventually
 
 
 @on_every_database

@@ -54,8 +54,8 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     make_due,
     send,
 )
-from tests.databases import EVERY_DATABASE
-from tests.waiting import eventually
+from tests.support.databases import EVERY_DATABASE
+from tests.support.waiting import eventually
 
 __all__ = ["cli"]
 

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy.misuse import misuse
 from tests.adapters.sqlalchemy.session.ownership.shop import Base, Noted, Shop
-from tests.databases import EVERY_DATABASE, own_database
+from tests.support.databases import EVERY_DATABASE, own_database
 
 
 @pytest.fixture(scope="package")

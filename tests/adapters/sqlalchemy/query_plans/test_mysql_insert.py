@@ -1,0 +1,72 @@
+"""The statements that insert a single outbox row on MySQL and MariaDB."""
+
+import datetime as dt
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd.testing.messages import a_message, a_reservation
+from tests.adapters.sqlalchemy.statements import statements_of
+from tests.support.databases import mariadb_engine, outbox_database, own_database
+
+pytestmark = pytest.mark.service("mariadb")
+
+
+@pytest.fixture
+def outbox():
+    with outbox_database(mariadb_engine("REPEATABLE READ")) as outbox:
+        yield outbox
+
+
+def store_one(store, connection, aggregate_id):
+    """Commit one message, and return it with the first word of each statement."""
+    message = a_message(of=aggregate_id)
+    with statements_of(connection) as statements, connection.begin():
+        (stored,) = store.store_in(connection, [message], a_reservation())
+    return stored, [statement.split()[0] for statement in statements]
+
+
+def test_a_row_takes_one_statement_at_repeatable_read(outbox):
+    store = outbox.store()
+    with outbox.engine.connect() as connection:
+        store_one(store, connection, "first")  # it learns the connection's level
+
+        stored, statements = store_one(store, connection, "second")
+
+    entry = store.find(stored.message.message_id)
+    assert statements == ["INSERT"]
+    assert stored.claim is None
+    assert (entry.id, entry.message) == (stored.id, stored.message)
+    assert entry.due_at == entry.created_at
+    assert abs(entry.created_at - dt.datetime.now(dt.UTC)) < dt.timedelta(minutes=1)
+
+
+def test_the_same_connection_claims_on_insert_at_read_committed(outbox):
+    store = outbox.store()
+    with outbox.engine.connect() as connection:
+        store_one(store, connection, "first")
+        connection.execution_options(isolation_level="READ COMMITTED")
+
+        stored, statements = store_one(store, connection, "second")
+
+    entry = store.find(stored.message.message_id)
+    assert statements == ["SELECT", "INSERT"]
+    assert entry.due_at == entry.created_at + a_reservation().grace
+    assert store.release([stored.claim]) == 1
+
+
+@pytest.mark.parametrize("sql_mode", ["", "TRADITIONAL"])
+def test_a_session_that_has_changed_its_database_is_rejected(outbox, tmp_path, sql_mode):
+    store = outbox.store()
+    with own_database("mariadb", tmp_path) as other_url, outbox.engine.connect() as connection:
+        store_one(store, connection, "first")
+        connection.exec_driver_sql(f"SET SESSION sql_mode = '{sql_mode}'")
+        connection.exec_driver_sql(f"USE {sa.make_url(other_url).database}")
+        outbox.table.create(connection)
+        connection.commit()
+
+        with pytest.raises(UnitOfWorkError, match="would never be sent"):
+            store_one(store, connection, "second")
+
+        connection.invalidate()

@@ -1,0 +1,1 @@
+"""The tests that every broker adapter inherits, and their parts."""

@@ -1,0 +1,226 @@
+"""Tests of ``durable=True`` that each broker adapter inherits."""
+
+import datetime as dt
+import multiprocessing
+import secrets
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd import DomainEvent, Job
+from pragmatic_ddd.application.durable.intake import Intake
+from pragmatic_ddd.application.events.wire_format import direct_message
+from pragmatic_ddd.ports import Delivery
+from pragmatic_ddd_app import Application, enqueue
+from tests.acceptance.brokers.catalogue import broker
+from tests.adapters.sqlalchemy.durable.service import Echo
+from tests.adapters.sqlalchemy.durable.workflow import EVENTS, Begun, TimedOut, Trip
+from tests.support.waiting import wait_for
+
+_PATIENCE_SECONDS = 100
+_DELAYS = {"rocketmq": {"rocketmq.default-delay-level": 3}}  # ten seconds
+_START_AT_THE_END = {
+    "kafka": {"kafka.auto-offset-reset": "latest"},
+    "redis": {"redis.new-group-starts-at": "newest"},
+}
+
+
+class Counted(DomainEvent, name="durable_brokers.counted"):
+    number: int
+
+
+class Count(Job, name="durable_brokers.count"):
+    number: int
+
+
+@attrs.frozen
+class Service:
+    """A topic, a group and a SQLite database. The broker dead-letters after one failure."""
+
+    over: str
+    folder: Path
+    name: str = attrs.field(factory=lambda: f"app-durable-{secrets.token_hex(6)}")
+
+    def application(
+        self,
+        *,
+        durable: bool = True,
+        has_delay: bool = False,
+        settings=None,
+        events=(Counted,),
+        sagas=(),
+    ) -> Application[sa.Engine]:
+        over, metadata = broker(self.over), sa.MetaData()
+        delay = _DELAYS.get(self.over, {f"{self.over.replace('_', '-')}.delay": "10s"})
+        app = Application.service(
+            "shop",
+            sa.create_engine(f"sqlite:///{self.folder}/shop.db", poolclass=sa.NullPool),
+            metadata=metadata,
+            events=events,
+            sagas=sagas,
+            broker=over.url,
+            topic=self.name,
+            group=f"{self.name}-group",
+            durable=durable,
+            settings={
+                **over.settings,
+                **over.one_attempt,
+                **(delay if has_delay else {}),
+                **(settings or {}),
+            },
+        )
+        metadata.create_all(app.engine)
+        return app
+
+    def with_topics(self, app: Application[sa.Engine]) -> Application[sa.Engine]:
+        """Create what its subscribers need on the broker."""
+        if self.over not in ("rabbitmq", "redis"):
+            app.create_topics()
+        return app
+
+
+def _dead_letters(app: Application[sa.Engine]) -> list[Any]:
+    assert app.dead_letters is not None
+    return app.dead_letters.search()
+
+
+def _leave_a_delayed_copy_and_a_dead_letter(service: Service) -> None:
+    app = service.application(durable=False, has_delay=True)
+
+    @app.subscriber("late", delivery=Delivery.DELAYED, condition=lambda one: one.number == 1)
+    def late(_: Counted) -> None:
+        (service.folder / "too-slow").touch()
+
+    @app.subscriber("prompt")
+    def prompt(event: Counted) -> None:
+        if event.number == 2:
+            raise ValueError("not before the switch")
+
+    with service.with_topics(app):
+        for number in (1, 2):
+            app.event_manager.publish(Counted(aggregate_id="a", number=number))
+        wait_for(lambda: bool(_dead_letters(app)), _PATIENCE_SECONDS, "the dead letter")
+
+
+class DurableBrokerTests:
+    """``over`` is a name from ``tests/acceptance/brokers``."""
+
+    over: str
+
+    def test_an_outage_uses_no_attempt_and_only_an_unstorable_event_is_dead_lettered(
+        self, tmp_path, monkeypatch
+    ) -> None:
+        service = Service(self.over, tmp_path)
+        app = service.application()
+        handled: list[Counted] = []
+        app.subscriber("journal", event_type=Counted, batch_size=50)(handled.extend)
+        events = [Counted(aggregate_id=f"a{number % 4}", number=number) for number in range(24)]
+        unstorable = Counted(aggregate_id="a0", number=-1)
+        tried, store = [], Intake.store
+
+        def counting(intake, received):
+            try:
+                return store(intake, received)
+            finally:
+                tried.append(len(received))
+
+        def rename(old: str, new: str) -> None:
+            with app.engine.begin() as connection:
+                connection.exec_driver_sql(f"ALTER TABLE {old} RENAME TO {new}")
+
+        monkeypatch.setattr(Intake, "store", counting)
+        with service.with_topics(app):
+            manager: Any = app.event_manager
+            messages = [direct_message(one, manager.serializer) for one in (*events, unstorable)]
+            messages.insert(12, attrs.evolve(messages.pop(), aggregate_type="x" * 300))
+            rename("durable_delivery", "unavailable")
+            for message in messages:
+                manager.publish_stored(message)
+            wait_for(lambda: 1 in tried, _PATIENCE_SECONDS, "a single message to fail")
+            rename("unavailable", "durable_delivery")
+            wait_for(lambda: len(handled) >= len(events), _PATIENCE_SECONDS, "all events")
+            letters = _dead_letters(app)
+
+        by_aggregate = sorted(handled, key=lambda one: one.aggregate_id)
+        assert [one.number for one in by_aggregate] == sorted(range(24), key=lambda one: one % 4)
+        assert [one.message_id for one in letters] == [unstorable.event_id]
+
+    def test_a_job_runs_and_a_group_that_could_miss_it_is_reported(self, tmp_path, caplog) -> None:
+        service = Service(self.over, tmp_path)
+        app = service.application(events=[Count])
+        at_end = service.application(
+            durable=True, events=[Count], settings=_START_AT_THE_END.get(self.over)
+        )
+        handled: list[Count] = []
+        app.subscriber("counter", event_type=Count)(handled.append)
+        at_end.subscriber("counter", event_type=Count)(handled.append)
+        service.with_topics(app)
+        warning = f"has no position on topic {service.name} yet"
+        diagnosis = str(at_end.diagnose())
+        assert (warning in diagnosis) == (self.over != "rabbitmq")
+        for broker_name, settings in _START_AT_THE_END.items():
+            (key,) = settings
+            assert (key in diagnosis) == (broker_name == self.over)
+
+        app.start(roles="write")
+        app.shutdown()
+        # By default, the other brokers start a new group at the beginning.
+        assert (warning in caplog.text) == self.over.startswith("rocketmq")
+        caplog.clear()
+
+        with app:
+            with app.session() as session, session.begin():
+                enqueue(session, Count(number=1))
+            wait_for(lambda: bool(handled), _PATIENCE_SECONDS, "the job")
+
+        assert [job.number for job in handled] == [1]
+        # Only a gRPC consumer can still miss a job that is enqueued after its start.
+        assert (warning in caplog.text) == self.over.endswith("grpc")
+        if self.over != "kafka":  # there, a partition without records still has no offset
+            assert warning not in str(at_end.diagnose())
+
+    @pytest.mark.slow
+    def test_a_scheduled_event_starts_a_saga_that_times_out(self, tmp_path) -> None:
+        service, seen = Service(self.over, tmp_path), []
+        app = service.application(events=EVENTS, sagas=[Trip])
+        Trip.__table__.create(app.engine)
+        app.subscriber("journal", event_type=Echo | TimedOut)(seen.append)
+        with service.with_topics(app):
+            with app.engine.begin() as connection:
+                event, recorder = (
+                    Begun(aggregate_id="a", label="now"),
+                    app.outbox.recorder(connection),
+                )
+                recorder.schedule_event("order", "a", event, name="start", after=dt.timedelta())
+            wait_for(lambda: bool(seen), _PATIENCE_SECONDS, "the saga's event")
+        assert [(type(one), one.label) for one in seen] == [(Echo, "timeout+echo")]
+
+    @pytest.mark.slow
+    @pytest.mark.timeout(300)
+    def test_delayed_copies_and_dead_letters_from_before_the_switch_are_handled(
+        self, tmp_path
+    ) -> None:
+        service = Service(self.over, tmp_path)
+        before = multiprocessing.get_context("spawn").Process(
+            target=_leave_a_delayed_copy_and_a_dead_letter, args=(service,), daemon=True
+        )
+        before.start()
+        before.join()
+        assert before.exitcode == 0
+        if (tmp_path / "too-slow").exists():
+            pytest.skip("the copy was due before the first process had stopped")
+        app, handled = service.application(has_delay=True), set()
+        app.subscriber("late", event_type=Counted, delay=dt.timedelta(seconds=10))(
+            lambda one: handled.add(("late", one.number))
+        )
+        app.subscriber("prompt", event_type=Counted)(
+            lambda one: handled.add(("prompt", one.number))
+        )
+
+        with app:
+            assert app.dead_letters is not None
+            assert app.dead_letters.redrive([one.id for one in _dead_letters(app)]) == 1
+            wait_for(lambda: handled >= {("late", 1), ("prompt", 2)}, _PATIENCE_SECONDS, "both")

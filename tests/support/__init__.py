@@ -1,0 +1,1 @@
+"""Fixtures and utilities that many tests share."""

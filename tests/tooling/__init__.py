@@ -1,0 +1,1 @@
+"""The suite runner and the checks of ``make check``, with their own tests."""
