@@ -109,7 +109,7 @@ def test_a_role_that_only_a_worker_takes_gets_warnings(
 ):
     engine = sa.create_engine(f"sqlite:///{tmp_path}/own.db", poolclass=sa.NullPool)
     tables = sa.MetaData()
-    app = an_app(engine, metadata=tables, roles=[])
+    app = plain_app(engine, metadata=tables, roles=[])
 
     @app.subscriber("packing", inbox=True)
     def pack(event: Paid, session: orm.Session): ...
