@@ -1,6 +1,5 @@
 """The warning for aggregates that collect events during a unit of work that never sees them."""
 
-
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._orm import session_of
 from pragmatic_ddd.domain.aggregate import AggregateRoot, pending_state, untracked_observer
