@@ -40,7 +40,7 @@ class DeclaresSubscribers(ABC):
     @abstractmethod
     def _declare(self, subscription: Declaration) -> None: ...
 
-    def _define_tables(self, subscription: Declaration) -> None:  # noqa: B027  # a router has none
+    def _prepare_for(self, subscription: Declaration) -> None:  # noqa: B027  # a router has none
         """Add the tables that a router's new subscriber needs, before a migration reads them."""
 
     def subscriber(
@@ -291,7 +291,7 @@ class Router(DeclaresSubscribers):
             subscription = attrs.evolve(subscription, middleware=self._middleware)
         self._subscriptions.append(subscription)
         for application in self._applications:
-            application._define_tables(subscription)  # noqa: SLF001
+            application._prepare_for(subscription)  # noqa: SLF001
 
 
 def checked_routers(routers: object) -> list[Router]:

@@ -169,15 +169,15 @@ class Subscriptions:
         if messaging.formats:
             self._check_formats(new)
         self._set_topics(messaging.inspected, [new])
-        self.define_tables(new)
+        self.prepare_for(new)
         self._index.add(new)
         self._expect_subscribers(messaging.inspected)
         takes_all = len(new.event_types) == len(messaging.events)
         if self.durable is not None and new.saga is None and not takes_all:
             self.durable.timers.subscribed |= dict.fromkeys(subscribed_names([new]), new.name)
 
-    def define_tables(self, declared: Subscription | SagaDeclaration | CronDeclaration) -> None:
-        """Add the tables that a subscriber's options need to the metadata, and its listeners."""
+    def prepare_for(self, declared: Subscription | SagaDeclaration | CronDeclaration) -> None:
+        """Add the tables and the SQLAlchemy listeners that a subscriber's options need."""
         middleware = (*self.context.middleware, *getattr(declared, "middleware", ()))
         if any(map(takes_session, middleware)):
             listen_for_schemas()
