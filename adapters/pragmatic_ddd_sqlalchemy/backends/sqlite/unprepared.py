@@ -162,6 +162,10 @@ def _close_cancelled_cursor(context: sa.engine.ExceptionContext) -> None:
     error = context.original_exception
     if isinstance(error, Exception) or context.execution_context is None:
         return
+    # The close would wait behind a hung query. Abandoning the call would invalidate the connection
+    # meanwhile, and SQLAlchemy's own invalidation would then wait for a stopped thread forever.
+    if (call := current_call.get()) is not None and call.interruption is not None:
+        return
     # In SQLAlchemy 2.0, the driver's cursor is only a local variable of a call that has ended.
     traceback.clear_frames(error.__traceback__)
     with contextlib.suppress(sqlite3.Error, ValueError):  # the connection is closed
