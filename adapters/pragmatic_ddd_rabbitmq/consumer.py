@@ -215,7 +215,7 @@ class QueueSource:
 
     def _warn_if_near_limit(self, link: BrokerLink, messages: Sequence[ReceivedMessage]) -> None:
         limit = self._delivery_limit
-        if limit is None or all(one.returns < limit // 2 for one in messages):
+        if limit is None or all(message.returns < limit // 2 for message in messages):
             return
         group, queues = self.topology.group, list(self.topology.queue_arguments())
         self._misuse.once("broker-delivery-limit", group).warn(

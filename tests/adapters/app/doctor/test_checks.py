@@ -269,7 +269,9 @@ def check_grants(admin, new_app):
         assert run(app, "long-transactions").status == "ok"
 
     with role(admin, {tables["orders"]: "SELECT"}) as stranger:
-        results = {one.check: one for one in new_app(stranger.url, factory=plain_app).run_checks()}
+        results = {
+            result.check: result for result in new_app(stranger.url, factory=plain_app).run_checks()
+        }
         assert "lacks SELECT, INSERT, UPDATE, DELETE" in only(results["grants"], "error")
         assert results["decoding"].status == results["relay"].status == "skipped"
         assert "could not be completed" in only(run(new_app(stranger.url), "decoding"), "error")

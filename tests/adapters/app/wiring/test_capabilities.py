@@ -40,7 +40,9 @@ class Proxy:
 
 
 def app_with(engine, **members):
-    app = plain_app(engine, event_manager=lambda it: Proxy(InMemoryEventManager(it), members))
+    app = plain_app(
+        engine, event_manager=lambda serializer: Proxy(InMemoryEventManager(serializer), members)
+    )
     app.subscriber("packing", event_type=Paid)(lambda _: None)
     return app
 
