@@ -13,7 +13,8 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
 from weakref import WeakSet
 
 import attrs
@@ -26,7 +27,10 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IConnection
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, with_new_pool
 from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
+from pragmatic_ddd_sqlalchemy.errors import is_too_many_connections
 from pragmatic_ddd_sqlalchemy.event_loops import sleep
+
+T = TypeVar("T")
 
 # Polls with similar intervals coincide, which would keep a connection open for each of them. In a
 # quiet pool, with fewer than this many calls in this time, they take turns on the first one.
@@ -84,28 +88,24 @@ class ShrinkingPool:
         """Whether it may hold connections that could become spare."""
         return bool(self._copies) and isinstance(self._engine.pool, sa.QueuePool)
 
-    @contextlib.contextmanager
-    def borrow(self) -> Iterator[sa.Engine]:
-        """Lend the oldest free copy, whose connection has prepared the most statements.
+    def run(self, work: Callable[[sa.Engine], T]) -> T:
+        """Call ``work`` with the oldest free copy, whose connection has prepared most statements.
 
         Raises:
             sqlalchemy.exc.TimeoutError: None became free within the engine's ``pool_timeout``.
         """
-        if not self._acquire_slot():
-            raise PoolTimeoutError(
-                f"all {self._capacity} connection(s) of the store's pool were in use for "
-                f"{self._timeout} s: raise the engine's pool_size or max_overflow"
-            )
-        try:
-            copy = self._take_copy()
+        with self._borrow() as copy:
             try:
-                yield copy.engine
-            finally:
-                with self._lock:
-                    copy.borrowers -= 1
-                    copy.returned_at = time.monotonic()
-        finally:
-            self._slots.release()
+                return work(copy.engine)
+            except Exception as error:
+                is_additional = not copy.entries and copy not in self._copies[:1]
+                if not (is_additional and is_too_many_connections(error)):
+                    raise
+        # Two calls overlapped, and the server refused a connection for the second. That call has
+        # sent nothing, so it can take its turn on the first connection, as later calls will.
+        self._shortage.note_refusal()  # an engine with a ``creator`` has not done so
+        with self._borrow() as copy:
+            return work(copy.engine)
 
     def remove_spare(self, idle_seconds: float) -> list[sa.Pool]:
         """Remove the copies that were not needed for this long. The caller closes their pools."""
@@ -126,6 +126,24 @@ class ShrinkingPool:
     def _remove(self, copies: list[_EngineCopy]) -> list[sa.Pool]:
         self._copies = [copy for copy in self._copies if copy not in copies]
         return [copy.engine.pool for copy in copies]
+
+    @contextlib.contextmanager
+    def _borrow(self) -> Iterator[_EngineCopy]:
+        if not self._acquire_slot():
+            raise PoolTimeoutError(
+                f"all {self._capacity} connection(s) of the store's pool were in use for "
+                f"{self._timeout} s: raise the engine's pool_size or max_overflow"
+            )
+        try:
+            copy = self._take_copy()
+            try:
+                yield copy
+            finally:
+                with self._lock:
+                    copy.borrowers -= 1
+                    copy.returned_at = time.monotonic()
+        finally:
+            self._slots.release()
 
     def _acquire_slot(self) -> bool:
         if isinstance(self._slots, asyncio.Semaphore):

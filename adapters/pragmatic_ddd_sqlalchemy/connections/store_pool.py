@@ -151,8 +151,7 @@ class StorePool:
                 self._own[loop] = ShrinkingPool(self.engine)
             own = self._own[loop]
         try:
-            with own.borrow() as engine:
-                return work(engine)
+            return own.run(work)
         finally:
             self._start_cleaner()
 

@@ -4,6 +4,7 @@ import contextlib
 import datetime as dt
 import logging
 import secrets
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import sqlalchemy as sa
@@ -11,11 +12,12 @@ from sqlalchemy import orm
 
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd_app import Retry, SessionScope
-from pragmatic_ddd_sqlalchemy.connections import shortages
+from pragmatic_ddd_sqlalchemy.connections import shortages, shrinking_pool
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import is_too_many_connections
 from pragmatic_ddd_sqlalchemy.store import listener
 from tests.adapters.sqlalchemy.durable.service import (
+    PATIENCE,
     Note,
     Step,
     an_app,
@@ -94,6 +96,31 @@ def test_a_store_closes_all_idle_connections_but_one(database, limited, new_engi
             with pytest.raises(sa.exc.DBAPIError):
                 engine.connect()
             use(1)
+
+
+@on_servers
+def test_a_store_call_that_is_refused_a_second_connection_waits_for_the_first(
+    database, limited, new_engine, monkeypatch
+):
+    monkeypatch.setattr(shrinking_pool, "_SHORTAGE_TURN_SECONDS", PATIENCE.total_seconds())
+    engine = new_engine(limited(1))
+    an_app(engine)  # its store watches the engine's connects
+
+    def select(own):
+        with own.connect() as connection:
+            return connection.scalar(sa.select(1))
+
+    def hold_until_refusal(own):
+        with own.connect():
+            second_call = executor.submit(pool.run, select)
+            eventually(lambda: shortages.shortage_of(engine).is_current)
+        return second_call
+
+    with (
+        contextlib.closing(StorePool(engine, is_separate=True)) as pool,
+        ThreadPoolExecutor() as executor,
+    ):
+        assert pool.run(hold_until_refusal).result() == 1
 
 
 @on_postgresql
