@@ -16,7 +16,7 @@ from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.diagnosis import Problem
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import AnyType, ICatalog
-from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import check_sync_engine, read_only
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of, server_problem
 from pragmatic_ddd_sqlalchemy.errors import translated
@@ -74,8 +74,7 @@ def schema_problems(engine: sa.Engine, table: sa.Table) -> list[Problem]:
         OutboxSchemaError: The table is missing, or the database is not supported.
     """
     with translated(), read_only(engine).connect() as connection:
-        dialect = outbox_dialect(outbox_message, connection.dialect)
-        if unsupported := server_problem(dialect, connection):
+        if unsupported := server_problem(connection):
             return [Problem(unsupported, _CHANGE_SERVER)]
         problems = [Problem(text, _MIGRATE) for text in _problems(connection, table)]
         if table.info.get(DDL, OUTBOX_DDL) == OUTBOX_DDL:
@@ -105,7 +104,7 @@ def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     if statements != OUTBOX_DDL:
         yield from (
             f"table {table.fullname}: {problem}"
-            for problem in _plain_table_problems(connection, table, live, key)
+            for problem in _plain_table_problems(connection, inspector, table, live, key)
         )
         return
     yield from _column_problems(table, live, connection.dialect, "an outbox")
@@ -131,11 +130,15 @@ def _missing_table_error(table: sa.Table, statements: str) -> OutboxSchemaError:
 
 
 def _plain_table_problems(
-    connection: sa.Connection, table: sa.Table, live: Mapping[str, Reflected], key: list[str]
+    connection: sa.Connection,
+    inspector: sa.Inspector,
+    table: sa.Table,
+    live: Mapping[str, Reflected],
+    key: list[str],
 ) -> Iterator[str]:
     """Check a table other than the outbox. Its primary key is what detects duplicates."""
     yield from _column_problems(table, live, connection.dialect, "a library")
-    primary = sa.inspect(connection).get_pk_constraint(table.name, schema=table.schema)
+    primary = inspector.get_pk_constraint(table.name, schema=table.schema)
     if set(primary["constrained_columns"]) != set(key):
         yield f"the primary key must be ({', '.join(key)})"
     yield from _catalog(connection).storage_problems(connection, table)

@@ -9,6 +9,7 @@ statements for a hand-written migration::
 """
 
 import datetime as dt
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -334,6 +335,7 @@ def watermark_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]
     )
 
 
+@functools.cache  # the validation needs one for each column
 def dialect_named(name: str) -> sa.Dialect:
     """Return the SQLAlchemy dialect of a supported database, or raise ``ValueError``."""
     url = _DIALECT_URLS.get(name)

@@ -358,7 +358,7 @@ class StoreTransactions:
         self._settings.prepare(connection)
 
     def _check_server(self, connection: sa.Connection) -> None:
-        if problem := server_problem(self.dialect, connection):
+        if problem := server_problem(connection):
             raise OutboxSchemaError([problem])
 
     def _check_not_autocommit(self, connection: sa.Connection) -> None:

@@ -7,8 +7,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.backends.interfaces.limits import ConnectionLimits, cached_limits
-from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
-from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, find_backend
 
 
 def limits_of(connection: sa.Connection) -> ConnectionLimits:
@@ -16,14 +15,15 @@ def limits_of(connection: sa.Connection) -> ConnectionLimits:
     return cached_limits(connection, _query_limits)
 
 
-def server_problem(dialect: IOutboxDialect, connection: sa.Connection) -> str | None:
+def server_problem(connection: sa.Connection) -> str | None:
     """Describe a server that is too old. Only then may this begin a transaction."""
-    if dialect.supports(connection.dialect):
+    catalog = backend_of(connection.dialect).catalog
+    if catalog.supports(connection.dialect):
         return None
     if problem := limits_of(connection).server_problem:  # TiDB reports an old version of MySQL
         return problem
     version = ".".join(map(str, connection.dialect.server_version_info or ()))
-    return f"the outbox requires {dialect.min_server_version} or newer, got {version}"
+    return f"the outbox requires {catalog.min_server_version} or newer, got {version}"
 
 
 def check_character_set(connection: sa.Connection) -> None:

@@ -13,9 +13,8 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
-from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, outbox_dialect
 from pragmatic_ddd_sqlalchemy.errors import is_conflict
-from pragmatic_ddd_sqlalchemy.tables import outbox_table
 from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
@@ -147,7 +146,8 @@ def test_relays_work_under_any_isolation_level_of_the_application(level: str) ->
         ("postgresql+psycopg://", False, (11, 22), False),
         ("postgresql+psycopg://", False, (15, 8), True),
         ("mysql+pymysql://", False, (5, 7, 44), False),
-        ("mysql+pymysql://", False, (8, 0, 36), True),
+        ("mysql+pymysql://", False, (8, 0, 18), False),
+        ("mysql+pymysql://", False, (8, 0, 19), True),
         ("mysql+pymysql://", True, (10, 5, 27), False),
         ("mysql+pymysql://", True, (10, 6, 20), True),
         ("mariadb+pymysql://", True, (10, 5, 27), False),
@@ -164,9 +164,7 @@ def test_server_support_is_decided_by_version(
     if "sql+" in url or "mariadb" in url:
         dialect.is_mariadb = is_mariadb  # type: ignore[attr-defined]  # known when connected
 
-    chosen = outbox_dialect(outbox_table(sa.MetaData()), dialect)
-
-    assert chosen.supports(dialect) is serves
+    assert backend_of(dialect).catalog.supports(dialect) is serves
 
 
 @pytest.mark.service("mariadb")

@@ -244,7 +244,6 @@ class IOutboxDialect(Protocol):
         claim_one: Claims a row by ``id`` and ``message_id`` if it is unclaimed, has never failed,
             is not locked, and is the oldest unsent row of its aggregate. It needs no transaction.
             ``None`` if most rows are claimed on insert.
-        min_server_version: The minimum server version, for error messages.
     """
 
     @property
@@ -262,14 +261,6 @@ class IOutboxDialect(Protocol):
     @property
     @abstractmethod
     def claim_one(self) -> Sql | None: ...
-
-    @property
-    @abstractmethod
-    def min_server_version(self) -> str: ...
-
-    @abstractmethod
-    def supports(self, dialect: sa.Dialect) -> bool:
-        """Return whether the connected server is new enough for this SQL."""
 
     @abstractmethod
     def insert(

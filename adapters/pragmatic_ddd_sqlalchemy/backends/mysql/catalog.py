@@ -38,7 +38,12 @@ WHERE table_schema = COALESCE(:schema, DATABASE()) AND seq_in_index = 1
 class MySqlCatalog(ICatalog):
     """The outbox has indexes on generated columns, and every table needs InnoDB."""
 
+    min_server_version = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
     index_names = _INDEX_NAMES
+
+    def supports(self, dialect: sa.Dialect) -> bool:
+        oldest = (10, 6) if is_mariadb(dialect) else (8, 0, 19)
+        return (dialect.server_version_info or ()) >= oldest
 
     def schema_in_use(self, connection: sa.Connection, table_name: str) -> str | None:
         schema = connection.scalar(sa.text("SELECT DATABASE()"))
@@ -58,6 +63,11 @@ class MySqlCatalog(ICatalog):
 
     def is_unbounded_text(self, live: AnyType) -> bool:
         return isinstance(live, mysql.LONGTEXT)
+
+
+def is_mariadb(dialect: sa.Dialect) -> bool:
+    """Return whether the connected server is MariaDB."""
+    return bool(getattr(dialect, "is_mariadb", False))
 
 
 def _generated_index_problems(table: sa.Table, indexes: list[Any]) -> Iterator[str]:

@@ -383,7 +383,6 @@ class MySqlDialect:
     lock_due_from: Sql | None = None
     find_due: Sql
     claim_one: Sql
-    min_server_version: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
     _insert: MySqlInsert
     _gaps: Sql
     _mark: Sql
@@ -404,10 +403,6 @@ class MySqlDialect:
             read=render(_READ, names),
             lock_successors=render(_LOCK_SUCCESSORS, names),
         )
-
-    def supports(self, dialect: sa.Dialect) -> bool:
-        oldest = (10, 6) if is_mariadb(dialect) else (8, 0, 19)
-        return (dialect.server_version_info or ()) >= oldest
 
     def insert(
         self,
@@ -478,8 +473,3 @@ class MySqlDialect:
         if successors:
             self.statements.park.execute(connection, {"batch": as_json(sorted(successors))})
         return changed
-
-
-def is_mariadb(dialect: sa.Dialect) -> bool:
-    """Return whether the connected server is MariaDB."""
-    return bool(getattr(dialect, "is_mariadb", False))

@@ -6,7 +6,7 @@ import sqlalchemy as sa
 from sqlalchemy.sql import operators
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import IUserColumns, Rounding
-from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import is_mariadb
+from pragmatic_ddd_sqlalchemy.backends.mysql.catalog import is_mariadb
 
 # What a type is rounded to if it has no precision, and the type to use instead.
 _ROUNDED_TYPES = {

@@ -51,8 +51,12 @@ GROUP BY t.oid, c.privilege
 class PostgreSqlCatalog(ICatalog):
     """The outbox has partial indexes, and takes its ids from a sequence."""
 
+    min_server_version = "PostgreSQL 12 (AS MATERIALIZED)"
     index_names = _INDEX_NAMES
     has_row_security = True
+
+    def supports(self, dialect: sa.Dialect) -> bool:
+        return (dialect.server_version_info or ()) >= (12,)
 
     def schema_in_use(self, connection: sa.Connection, table_name: str) -> str | None:
         schema = connection.scalar(_SCHEMA, {"name": table_name})

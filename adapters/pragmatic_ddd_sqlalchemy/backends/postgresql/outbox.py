@@ -505,7 +505,6 @@ class PostgreSqlDialect:
     lock_due_from: Sql
     find_due: Sql
     claim_one: Sql | None = None
-    min_server_version: str = "PostgreSQL 12 (AS MATERIALIZED)"
     _insert: _PostgreSqlInsert
     _insert_unconfirmed: _PostgreSqlInsert
     _take: Sql
@@ -524,9 +523,6 @@ class PostgreSqlDialect:
             take=render(_TAKE, names),
             dead_letter=render(_DEAD_LETTER, {"mark_failed": STATEMENTS.mark_failed} | names),
         )
-
-    def supports(self, dialect: sa.Dialect) -> bool:
-        return (dialect.server_version_info or ()) >= (12,)
 
     def insert(
         self,

@@ -17,8 +17,12 @@ _INDEX_NAMES = "SELECT tbl_name, name FROM sqlite_master WHERE type = 'index' AN
 class SqliteCatalog(ICatalog):
     """Any column holds any value."""
 
+    min_server_version = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
     index_names = _INDEX_NAMES
     enforces_types = False
+
+    def supports(self, dialect: sa.Dialect) -> bool:
+        return (dialect.server_version_info or ()) >= (3, 35)
 
     def schema_in_use(self, connection: sa.Connection, table_name: str) -> str | None:
         return "main"

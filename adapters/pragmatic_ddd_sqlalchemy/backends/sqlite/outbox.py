@@ -366,7 +366,6 @@ class SqliteDialect:
     lock_due_from: Sql | None = None
     find_due: Sql | None = None
     claim_one: Sql | None = None
-    min_server_version: str = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
     _insert: Sql
     _take: Sql
     _park_successors: Sql
@@ -383,9 +382,6 @@ class SqliteDialect:
             take=render(_TAKE, names),
             park_successors=render(_PARK_SUCCESSORS, names),
         )
-
-    def supports(self, dialect: sa.Dialect) -> bool:
-        return (dialect.server_version_info or ()) >= (3, 35)
 
     def insert(
         self,

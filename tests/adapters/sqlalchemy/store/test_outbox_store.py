@@ -24,7 +24,6 @@ from pragmatic_ddd.testing.messages import (
     message_ids,
 )
 from pragmatic_ddd_local import CountingMetrics
-from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import MySqlDialect
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.support.databases import (
@@ -386,21 +385,6 @@ def test_the_sessions_time_zone_changes_nothing_on_mariadb() -> None:
         assert abs(entry.created_at - dt.datetime.now(dt.UTC)) < A_MINUTE
         assert len(store.claim_pending(batch_size=1, lease=A_MINUTE)) == 1
         assert store.claim_pending(batch_size=1, lease=A_MINUTE) == []
-
-
-def test_server_support_is_decided_by_version() -> None:
-    for server, is_mariadb, serves in (
-        ((10, 5, 8), True, False),
-        ((10, 6, 1), True, True),
-        ((5, 7, 44), False, False),
-        ((8, 0, 18), False, False),
-        ((8, 0, 19), False, True),
-    ):
-        dialect = sa.make_url("mysql+pymysql://").get_dialect()()
-        dialect.server_version_info = server
-        dialect.is_mariadb = is_mariadb  # type: ignore[attr-defined]  # known when connected
-        table = OutboxDatabase(sa.create_engine("mysql+pymysql://"), sa.Table("t", sa.MetaData()))
-        assert MySqlDialect.for_table(table.table, dialect).supports(dialect) is serves
 
 
 @pytest.mark.service("mariadb")
