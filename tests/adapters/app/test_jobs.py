@@ -79,10 +79,10 @@ def test_only_committed_jobs_run(app, database):
 
 
 def test_a_dead_letter_blocks_only_the_jobs_with_its_key(app, database):
-    with app:
+    with OutboxTester(app) as outbox:
         commit(app, Write(label="bad"), Write(label="no key"))
         commit(app, Write(aggregate_id=7, label="bad"), Write(aggregate_id=7, label="same key"))
-        assert app.wait_until_idle(PATIENCE)
+        outbox.deliver(raise_errors=False)
 
     assert notes(database) == ["no key"]
 
@@ -117,9 +117,10 @@ def test_a_handler_can_enqueue_a_copy_of_its_job(new_engine, database):
         if len(job.label) < 3:
             enqueue(session, attrs.evolve(job, label=job.label + "x"))
 
-    with an_app(new_engine(), routers=[router]) as app:
+    app = an_app(new_engine(), routers=[router])
+    with OutboxTester(app) as outbox:
         commit(app, Write(label="x"))
-        assert app.wait_until_idle(PATIENCE)
+        outbox.deliver()
 
     assert notes(database) == ["x", "xx", "xxx"]
 

@@ -14,6 +14,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only
 
+from pragmatic_ddd.application.durable import handler_outages
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.durable.outcomes import Item
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
@@ -22,6 +23,7 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import (
     ClaimLostError,
     EventDeserializationError,
+    InboxUnavailableError,
     OutboxSchemaError,
     OutboxStoreError,
 )
@@ -31,12 +33,14 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryResult,
     DeliveryStatus,
 )
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import durable_ddl, durable_tables, validate_schema
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
+    Step,
     change,
     on_every_database,
     on_postgresql,
@@ -182,6 +186,29 @@ def test_a_lease_that_expires_before_the_call_is_not_a_crash(store, database):
     pass_time(database)
     (delivery,) = claim(store)[0].deliveries
     assert (delivery.crashes, delivery.attempts) == (0, 0)
+
+
+def test_an_outage_in_the_halves_of_a_split_batch_reaches_the_health_check(store, monkeypatch):
+    monkeypatch.setattr(handler_outages, "_MIN_FAILING_SECONDS", 0)
+    monkeypatch.setattr(handler_outages, "_OVERDUE_SECONDS", 3600)
+
+    def ship(batch, _deliveries):
+        raise ValueError("invalid") if len(batch) > 1 else InboxUnavailableError("no connection")
+
+    serializer = OrjsonEventSerializer(EventTypeRegistry(Step))
+    payload = serializer.serialize(Step(aggregate_id="a", label="a1"))
+    store.register([attrs.evolve(SHIP, event_type=Step.event_type)])
+    store.store(events("a1 b1", event_type=Step.event_type, payload=payload))
+    queues = claim(store, event_type=Step.event_type)
+    handlers = {Step.event_type: DurableHandler(call=ship, batch_size=2)}
+    processor = DeliveryProcessor(store=store, serializer=serializer, metrics=NoMetrics())
+
+    processor.process(
+        DurableSubscriber(name="ship", handlers=handlers),
+        [Item(queue, queue.deliveries[0]) for queue in queues],
+    )
+
+    assert processor.outages.failing_since() is not None
 
 
 @on_servers

@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd import Saga, handles, starts_with
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_app.moves import ApplicationMoves
+from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import Versioned
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
 from tests.adapters.sqlalchemy.durable.service import HOUR, Echo, change, on_every_database, rows
@@ -244,10 +245,10 @@ def test_a_late_event_of_a_saga_that_cannot_restart_causes_no_warning(new_engine
 
 
 def test_a_start_does_not_reset_a_running_instance(app, database):
-    with app:
+    with OutboxTester(app) as outbox:
         for label in ("brief", "brief", "third", "again"):
             send(app, Begun, label)
-        idle(app)
+        outbox.deliver()
     assert log_of(database) == ["third", "again"]
 
 

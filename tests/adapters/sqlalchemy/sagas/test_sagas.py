@@ -13,6 +13,7 @@ from pragmatic_ddd import Saga, handles, starts_with
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext, Retry, Router
+from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,
@@ -223,18 +224,19 @@ def test_a_failure_rolls_back_state_events_and_timers(app, database):
 
 @pytest.mark.parametrize("key", [None, "", "longer than its column"])
 def test_an_invalid_key_is_dead_lettered_at_once(new_engine, database, key):
-    with a_saga_app(new_engine()) as app:
+    app = a_saga_app(new_engine())
+    with OutboxTester(app) as outbox:
         send(app, Begun, "x", key)
-        idle(app)
-    ((*_, error),) = dead_letters(database)
+        outbox.deliver(raise_errors=False)
+        ((*_, error),) = dead_letters(database)
     assert f"must be 1 to 10 printable characters without surrounding spaces, got {key!r}" in error
 
 
 def test_a_timeout_without_a_method_is_rejected(app, database):
-    with app:
+    with OutboxTester(app) as outbox:
         send(app, Begun, "publish")
-        idle(app)
-    assert "schedules durable.echo, but does not handle it" in dead_letters(database)[0][2]
+        outbox.deliver(raise_errors=False)
+        assert "schedules durable.echo, but does not handle it" in dead_letters(database)[0][2]
 
 
 @on_every_database
@@ -264,10 +266,10 @@ def test_a_timer_that_is_set_after_the_completion_is_removed(app, database, igno
 
 
 def test_a_list_that_is_changed_in_place_is_stored_and_not_shared(app):
-    with app:
+    with OutboxTester(app) as outbox:
         for key, source in ["ka", "lb", "kc"]:
             send(app, Begun, "x", key, source)
-            idle(app)
+            outbox.deliver()
     with app.session() as session:
         assert [session.get(Trip, key).sources for key in "kl"] == [["a", "c"], ["b"]]
 
@@ -285,11 +287,11 @@ def test_after_a_downtime_timeouts_wait_for_the_events_in_the_outbox(app, databa
 
 
 def test_a_start_that_fails_for_an_early_event_names_it(app, database):
-    with app:
+    with OutboxTester(app) as outbox:
         send(app, Moved, "fail")
         send(app, Begun, "x")
-        idle(app)
-    assert "raised for durable.moved, which was waiting" in dead_letters(database)[0][2]
+        outbox.deliver(raise_errors=False)
+        assert "raised for durable.moved, which was waiting" in dead_letters(database)[0][2]
 
 
 def test_a_release_without_their_method_keeps_timeouts_and_early_events(app, database, monkeypatch):
