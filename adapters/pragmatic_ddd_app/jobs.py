@@ -2,6 +2,7 @@
 
 import datetime as dt
 from collections.abc import Mapping
+from typing import cast
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.event_origin import origin_of
@@ -18,6 +19,8 @@ from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers, no_subscr
 from pragmatic_ddd_app.session_arguments import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_app.wiring.arguments import checked_headers
 from pragmatic_ddd_app.wiring.awaiting import not_awaitable
+from pragmatic_ddd_sqlalchemy.outbox import record_message
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import JOB_TIMER, with_own_key
 
 
@@ -73,9 +76,8 @@ def enqueue(
             "application, add the class to Application(events=[...])"
         )
     subscribers.check([job.event_type])
-    recorder = outbox.recorder(sync_session)
     if after is not None or at is not None:
-        return recorder.schedule_event(
+        return outbox.recorder(sync_session).schedule_event(
             job.event_type, job.aggregate_id, job, name=JOB_TIMER, after=after, at=at
         )
     if _is_repetition(job):
@@ -86,7 +88,7 @@ def enqueue(
     # Any other job keeps its key, because a caller may pass a generated one to order two jobs.
     if subscribers.may_be_superseded(job.event_type):
         message = with_own_key(message)
-    recorder.write(message)
+    record_message(cast("OutboxSession", sync_session), message)  # checked by outbox_of
     return message.message_id
 
 

@@ -168,7 +168,7 @@ class SqlAlchemyOutbox:
             raise UnitOfWorkError("this outbox is not attached to the session's sessionmaker")
         return OutboxRecorder(
             encoding=self.encoding,
-            write=_session_writer(session),
+            write=functools.partial(record_message, session),
             write_timer=functools.partial(session.outbox_work.record, session) if timers else None,
         )
 
@@ -191,13 +191,9 @@ def _check_same_table(store: SqlAlchemyOutboxStore, eager_store: object) -> None
         raise ConfigurationError([problem])
 
 
-def _session_writer(session: OutboxSession) -> MessageWriter:
-    """Return a writer that buffers messages until the session commits."""
-
-    def write(message: OutboxMessage) -> None:
-        session.outbox_work.record(session, _without_position(message))
-
-    return write
+def record_message(session: OutboxSession, message: OutboxMessage) -> None:
+    """Buffer a message until the session commits."""
+    session.outbox_work.record(session, _without_position(message))
 
 
 def _connection_writer(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> MessageWriter:
@@ -224,4 +220,6 @@ def _check_atomic(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> No
 
 def _without_position(message: OutboxMessage) -> OutboxMessage:
     # With a version the row could be claimed on insert, which is safe only after a version check.
+    if message.aggregate_version is None and message.event_index == 0:
+        return message
     return attrs.evolve(message, aggregate_version=None, event_index=0)
