@@ -244,16 +244,22 @@ class QueueRows:
     def complete_each(
         self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
     ) -> list[ClaimedDelivery]:
-        """Mark the deliveries that are still held and not locked as DONE, and return them."""
-        held = [
-            delivery
+        """Mark the deliveries that are still held and not locked as DONE, and return them.
+
+        That includes those that a shortcut has just marked. Any other owner's mark would have
+        another number of takeovers.
+        """
+        statuses = {
+            delivery: row["status"]
             for delivery, row in self._lock_own_rows(connection, deliveries).items()
-            if row["takeovers"] == delivery.takeovers and row["status"] in _OPEN
-        ]
+            if row["takeovers"] == delivery.takeovers
+        }
+        done = [delivery for delivery, status in statuses.items() if status == DeliveryStatus.DONE]
+        held = [delivery for delivery, status in statuses.items() if status in _OPEN]
         for takeovers in {delivery.takeovers for delivery in held}:
             alike = [delivery for delivery in held if delivery.takeovers == takeovers]
             self.complete(connection, alike)
-        return held
+        return done + held
 
     def complete_late(
         self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]

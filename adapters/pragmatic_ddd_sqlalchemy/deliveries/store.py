@@ -246,7 +246,9 @@ class SqlAlchemyDeliveryStore:
             sets_only(delivery, shortcut.complete_fields) for delivery in deliveries
         ):
             complete = functools.partial(shortcut.complete, deliveries=deliveries)
-            return self._transactions.single(complete)
+            marked = self._transactions.single(complete)
+            if marked is not None:
+                return marked
         return self._transactions.write(
             functools.partial(self._queues.complete_each, deliveries=deliveries)
         )

@@ -128,8 +128,8 @@ class ICompleteStatement(Protocol):
 
     def complete(
         self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]
-    ) -> Sequence[ClaimedDelivery]:
-        """Return those that it has marked. It skips locked rows."""
+    ) -> Sequence[ClaimedDelivery] | None:
+        """Skip locked rows. Return those that it has marked, or ``None`` if it cannot tell."""
 
 
 class IReleaseStatement(Protocol):

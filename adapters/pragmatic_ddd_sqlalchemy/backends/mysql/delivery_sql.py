@@ -1,4 +1,4 @@
-"""MySQL and MariaDB statements for ``lone_events`` and ``drained_queues``.
+"""MySQL and MariaDB statements for ``lone_events``, ``finished_calls`` and ``drained_queues``.
 
 To store an event, lists are written out with numbered parameters, so a text depends on their
 lengths. A JSON batch of deliveries would need INSERT ... SELECT, which takes a table lock for the
@@ -48,6 +48,18 @@ _IS_NOT_LATE = """AND (
 
 _INSERT = "INSERT INTO {deliveries} ({columns}) VALUES {rows}"
 
+# An UPDATE cannot skip locked rows, but a derived table can. LIMIT keeps it from being merged.
+COMPLETE = """
+UPDATE (
+    SELECT t.id
+    FROM {finished} STRAIGHT_JOIN {table} AS t FORCE INDEX (PRIMARY) ON t.id = b.id
+    WHERE t.queue_key = b.queue_key AND t.message_id = b.message_id AND t.takeovers = b.takeovers
+        AND t.status NOT IN ('DONE', 'SKIPPED', 'FAILED')
+    LIMIT :count FOR UPDATE /*!80001 OF t */ SKIP LOCKED
+) AS held
+STRAIGHT_JOIN {table} AS d FORCE INDEX (PRIMARY) ON d.id = held.id {set_done}
+"""
+
 # NULL sorts first, so a queue's last index entry has a position unless all are finished.
 FIND_DRAINED = """
 SELECT t.queue_key, t.claim_token, t.head, t.tail
@@ -57,7 +69,7 @@ WHERE t.claim_token = b.claim_token AND (
     ORDER BY d.queue_key DESC, d.seq DESC, d.id DESC LIMIT 1
 ) IS NULL
 """
-# A DELETE cannot skip locked rows, but a derived table can. LIMIT keeps it from being merged.
+# It skips locked rows as ``COMPLETE`` does.
 DELETE_DRAINED = """
 DELETE q FROM (
     SELECT t.queue_key

@@ -24,6 +24,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
 )
 from tests.adapters.sqlalchemy.durable.store_steps import claim, events
+from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support.shortcuts import switch_off_shortcuts
 from tests.support.waiting import eventually
 
@@ -74,6 +75,14 @@ def test_a_lost_delivery_is_not_marked_and_the_others_are(store, database, loss)
 
 
 @on_every_database
+def test_the_mark_of_a_new_owner_does_not_count_for_the_old_one(store, database):
+    held, lost = claimed(store, "a1 b1")
+    change(database, DELIVERIES, DELIVERIES.c.id == lost.id, takeovers=1, status="DONE")
+
+    assert list(store.complete_each([held, lost])) == [held]
+
+
+@on_every_database
 def test_each_delivery_has_its_own_fence(store, database):
     first, taken_over = claimed(store, "a1 b1")
     change(database, DELIVERIES, DELIVERIES.c.id == taken_over.id, takeovers=2)
@@ -81,6 +90,18 @@ def test_each_delivery_has_its_own_fence(store, database):
 
     assert set(store.complete_each([taken_over, first, recovered])) == {first, recovered}
     assert done(database) == "a1 b1"
+
+
+@on_servers
+def test_a_shared_commit_is_one_statement(warm_store, engine, database):
+    deliveries = claimed(warm_store, "a1 b1 c1")
+
+    with statements_of(engine) as statements:
+        assert set(warm_store.complete_each(deliveries)) == set(deliveries)
+
+    assert len([statement for statement in statements if "durable_delivery" in statement]) == 1
+    assert "START TRANSACTION" not in statements
+    assert done(database) == "a1 b1 c1 w1 w2"
 
 
 @on_servers
