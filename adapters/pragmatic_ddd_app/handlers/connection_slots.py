@@ -29,7 +29,7 @@ _LAST_CONNECTION_FACTOR = 10
 @attrs.define(eq=False)
 class _Slot:
     subscriber: str
-    granted: "concurrent.futures.Future[None]" = attrs.Factory(concurrent.futures.Future)
+    granted: "concurrent.futures.Future[None] | None" = None  # only if it has to wait
     granted_at: float = 0.0
 
 
@@ -101,6 +101,9 @@ class ConnectionSlots:
         with self._lock:
             self._waiting.append(slot)
             self._grant()
+            if slot in self._held:
+                return
+            slot.granted = concurrent.futures.Future()
         while not slot.granted.done():
             if self._is_async:
                 wait_on_loop(slot.granted, _SLOW_SECONDS)
@@ -113,9 +116,10 @@ class ConnectionSlots:
     def _release(self, slot: _Slot) -> None:
         with self._lock:
             self._held.discard(slot)
-            if not slot.granted.done():
+            if slot in self._waiting:
                 self._waiting.remove(slot)
-            self._grant()
+            if self._waiting:
+                self._grant()
 
     def _grant(self) -> None:
         """Serve the waiting handlers in the order of their arrival."""
@@ -129,7 +133,8 @@ class ConnectionSlots:
                 counts[slot.subscriber] += 1
                 slot.granted_at = now
                 slow = self._count_slow(now)
-                slot.granted.set_result(None)
+                if slot.granted is not None:
+                    slot.granted.set_result(None)
 
     def _count_slow(self, now: float) -> int:
         is_last = len(self._held) == self._capacity - 1

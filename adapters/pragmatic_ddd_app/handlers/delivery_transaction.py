@@ -1,9 +1,8 @@
 """The transaction in which a durable handler runs, and its deliveries are marked as DONE."""
 
-import contextlib
 import datetime as dt
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 import attrs
@@ -25,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.transactions import back_off
 
 Events: TypeAlias = Sequence[DomainEvent]
 Deliveries: TypeAlias = Sequence[ClaimedDelivery]
+Stage: TypeAlias = Callable[[Events, Deliveries], None]
 Work: TypeAlias = Session | SqlAlchemyUnitOfWork
 
 _MAX_CONFLICTS = 8
@@ -110,11 +110,10 @@ class DeliveryTransaction:
         return {"subscriber": self.inbox_name, "message_id": event.event_id}
 
 
-@contextlib.contextmanager
-def pool_timeout_as_outage() -> Iterator[None]:
+def pool_timeout_as_outage(next_stage: Stage, events: Events, deliveries: Deliveries) -> None:
     """Use no attempt if a handler has waited in vain for a connection of its own."""
     try:
-        yield
+        next_stage(events, deliveries)
     except (sa.exc.TimeoutError, OutboxStoreError) as error:
         causes = error, error.__cause__
         is_timeout = any(isinstance(cause, sa.exc.TimeoutError) for cause in causes)

@@ -44,9 +44,8 @@ class HandlerCall:
         timeout: The longest time that it may take.
         subscriber: The subscriber's name.
         uses_loop: Whether it runs on the event loop, at least in part.
-        tasks: The tasks in which it is running, other than those that the handler creates.
+        tasks: How to cancel each task in which it runs, other than those that the handler creates.
         stack: Finds out where the handler is.
-        settled: Gets a result once the call has ended or is abandoned.
         interruption: Why the call was interrupted, if it was.
         is_committing: Whether its COMMIT may have been sent.
         open_marks: The DONE marks that it has written, until their COMMIT may have been sent.
@@ -67,9 +66,8 @@ class HandlerCall:
         self.timeout = timeout
         self.subscriber = subscriber
         self.uses_loop = uses_loop
-        self.tasks: set[object] = set()
+        self.tasks: dict[object, Callback] = {}
         self.stack = CallStack()
-        self.settled: Future[None] = Future()
         self.interruption: Exception | None = None
         self.is_committing = False
         self.open_marks: Sequence[OpenMark] = ()
@@ -87,9 +85,22 @@ class HandlerCall:
         self._ticked_at = self._running_since
         self._may_repeat = may_repeat
         self._needs_new_turn = False
-        self._cancellations: list[Callback] = []
         self._releases: list[Callback] = []
+        self._settled: Future[None] | None = None
         self._lock = threading.RLock()
+
+    @property
+    def settled(self) -> Future[None]:
+        """Gets a result once the call has ended or is abandoned. Most calls never need it."""
+        settled = self._settled
+        if settled is not None:  # no lock, which ``abandon`` may hold for long
+            return settled
+        with self._lock:
+            if self._settled is None:
+                self._settled = Future()
+                if self.has_ended:
+                    self._settled.set_result(None)
+            return self._settled
 
     def remaining_seconds(self) -> float:
         """Return the time until the timeout, if the clock runs from now on."""
@@ -175,13 +186,28 @@ class HandlerCall:
         self.open_marks = ()
         self.has_savepoint_commit = False
 
-    def on_interrupt(self, cancel: Callback) -> contextlib.AbstractContextManager[None]:
-        """Call ``cancel`` if the call is interrupted during the block. It must not block."""
-        return self._registered(self._cancellations, cancel)
+    def add_task(self, task: object, cancel: Callback) -> None:
+        """Until ``remove_task``, an interruption calls ``cancel``, which must not block."""
+        with self._lock:
+            self.check()
+            self.tasks[task] = cancel
 
-    def on_abandon(self, release: Callback) -> contextlib.AbstractContextManager[None]:
+    def remove_task(self, task: object) -> None:
+        """Undo ``add_task``, if that has succeeded."""
+        with self._lock:
+            self.tasks.pop(task, None)
+
+    @contextlib.contextmanager
+    def on_abandon(self, release: Callback) -> Iterator[None]:
         """Call ``release`` if the call is abandoned during the block, whose end waits for it."""
-        return self._registered(self._releases, release)
+        with self._lock:
+            self.check()
+            self._releases.append(release)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._releases.remove(release)
 
     def timeout_error(self) -> HandlerTimeoutError:
         """Return an error whose traceback is the handler's current stack."""
@@ -194,8 +220,8 @@ class HandlerCall:
         with self._lock:
             if self.interruption is None and not self.has_ended:
                 self.interruption = reason
-                _call_all(self._cancellations)
-            return _CANCEL_SECONDS if self._cancellations else 0.0
+                _call_all(list(self.tasks.values()))
+            return _CANCEL_SECONDS if self.tasks else 0.0
 
     def abandon(self) -> bool:
         """Free what an interrupted call holds. Return false if it is already settled."""
@@ -211,8 +237,8 @@ class HandlerCall:
         """Note that the handler has returned or raised."""
         with self._lock:
             self.has_ended = True
-            if not self.is_abandoned:
-                self.settled.set_result(None)
+            if self._settled is not None and not self.is_abandoned:
+                self._settled.set_result(None)
 
     def _skip_stall(self) -> None:
         """Deduct a stall before any thread can take it for a timeout."""
@@ -223,17 +249,6 @@ class HandlerCall:
             self._deadline += now - self._ticked_at - _TICK_SECONDS
             self._running_since = now
         self._ticked_at = now
-
-    @contextlib.contextmanager
-    def _registered(self, callbacks: list[Callback], callback: Callback) -> Iterator[None]:
-        with self._lock:
-            self.check()
-            callbacks.append(callback)
-        try:
-            yield
-        finally:
-            with self._lock:
-                callbacks.remove(callback)
 
 
 current_call: ContextVar[HandlerCall | None] = ContextVar("handler_call", default=None)

@@ -1,6 +1,5 @@
 """What an attempt reports, and the only place in which it changes its claimed queues."""
 
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -78,10 +77,12 @@ def count_as_interrupted(batch: Collection[Item]) -> dict[ClaimedQueue, int]:
     An interrupted call may never report an outcome. For example, an operator skips a hung handler,
     whose worker is replaced, and the scheduler releases its queues without it.
     """
-    earlier_ends = {}
-    for queue, count in Counter(item.queue for item in batch).items():
-        earlier_ends[queue] = queue.interrupted_end
-        queue.interrupted_end = max(queue.interrupted_end, queue.finished + count)
+    earlier_ends: dict[ClaimedQueue, int] = {}
+    ends: dict[ClaimedQueue, int] = {}
+    for queue, _ in batch:
+        earlier_ends.setdefault(queue, queue.interrupted_end)
+        ends[queue] = ends.get(queue, queue.finished) + 1
+        queue.interrupted_end = max(queue.interrupted_end, ends[queue])
     return earlier_ends
 
 

@@ -244,6 +244,14 @@ def test_the_clock_stops_while_a_call_waits_for_the_library():
     eventually(lambda: call.remaining_seconds() < remaining)
 
 
+def test_a_call_that_has_ended_before_anything_waited_for_it_cannot_be_abandoned():
+    call = HandlerCall(None, may_repeat=True)
+    call.end()
+
+    assert call.settled.done()
+    assert not call.abandon()
+
+
 def test_no_commit_begins_after_the_deadline_even_if_nothing_has_interrupted_the_call():
     call = HandlerCall(MILLISECOND, may_repeat=True)
     eventually(lambda: call.remaining_seconds() < 0)
