@@ -8,17 +8,14 @@ import sqlalchemy as sa
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import HiddenRows
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
-from pragmatic_ddd_sqlalchemy.errors import translated
 
 _misuse = MisuseLog(__name__)
 
 
-def warn_of_hidden_rows(engine: sa.Engine, table: sa.Table) -> None:
+def warn_of_hidden_rows(table: sa.Table, connection: sa.Connection) -> None:
     """Log the result of ``hidden_rows``, if any."""
-    if backend_of(engine.dialect).catalog.has_row_security:
-        with translated(), engine.connect() as connection:
-            if (hidden := hidden_rows(table, connection)) is not None:
-                _misuse.always("row-level-security").warn("%s: %s", hidden.problem, hidden.fix)
+    if (hidden := hidden_rows(table, connection)) is not None:
+        _misuse.always("row-level-security").warn("%s: %s", hidden.problem, hidden.fix)
 
 
 def hidden_rows(table: sa.Table, connection: sa.Connection) -> HiddenRows | None:

@@ -5,12 +5,13 @@ and silently: payloads are truncated, times are rounded, distinct keys compare e
 allocated in blocks, or claims lock the whole table.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
-from sqlalchemy.exc import NoSuchTableError
+from sqlalchemy.engine import ObjectKind, ObjectScope
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.diagnosis import Problem
@@ -20,9 +21,8 @@ from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import check_sync_engine, read_only
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of, server_problem
 from pragmatic_ddd_sqlalchemy.errors import translated
-from pragmatic_ddd_sqlalchemy.outbox_indexes import (
-    OUTBOX_DDL,
-)
+from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.row_security import warn_of_hidden_rows
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.tables import (
     BURST_DDL,
@@ -34,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.tables import (
     outbox_message,
 )
 
+T = TypeVar("T")
 Reflected = Mapping[str, Any]
 
 _MIGRATE = "migrate the table to the definition that `pragmatic-ddd schema` prints"
@@ -67,6 +68,17 @@ def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None
         raise OutboxSchemaError([found.problem for found in problems])
 
 
+def validate_tables(engine: sa.Engine, tables: Sequence[sa.Table]) -> None:
+    """Like ``validate_schema`` for each table in turn, and warn of row-level security."""
+    for table in tables:
+        check_type("table", table, sa.Table)
+    with translated(), read_only(engine).connect() as connection:
+        for table, problems in zip(tables, _problems_of_each(connection, tables), strict=True):
+            if problems:
+                raise OutboxSchemaError([found.problem for found in problems])
+            warn_of_hidden_rows(table, connection)
+
+
 def schema_problems(engine: sa.Engine, table: sa.Table) -> list[Problem]:
     """Return the problems that ``validate_schema`` reports, each with its fix.
 
@@ -74,43 +86,77 @@ def schema_problems(engine: sa.Engine, table: sa.Table) -> list[Problem]:
         OutboxSchemaError: The table is missing, or the database is not supported.
     """
     with translated(), read_only(engine).connect() as connection:
-        if unsupported := server_problem(connection):
-            return [Problem(unsupported, _CHANGE_SERVER)]
-        problems = [Problem(text, _MIGRATE) for text in _problems(connection, table)]
-        if table.info.get(DDL, OUTBOX_DDL) == OUTBOX_DDL:
-            encodings = [
-                *_catalog(connection).encoding_problems(connection),
-                *limits_of(connection).problems,
+        return next(_problems_of_each(connection, [table]))
+
+
+class _Reflection:
+    """The live tables of one schema. PostgreSQL describes them all in as many queries as one."""
+
+    def __init__(self, connection: sa.Connection, tables: Sequence[sa.Table]) -> None:
+        self.schema = schema_of(tables[0], connection)
+        self.inspector = sa.inspect(connection)
+        self.columns = self._read(self.inspector.get_multi_columns, tables)
+        self.primary_keys = self._read(self.inspector.get_multi_pk_constraint, tables)
+        # SQLAlchemy may warn of the indexes that a user has added to the others.
+        indexed = [table for table in tables if _ddl_of(table) in (OUTBOX_DDL, DURABLE_DDL)]
+        self.indexes = self._read(self.inspector.get_multi_indexes, indexed) if indexed else {}
+
+    def _read(
+        self, reflect: Callable[..., Mapping[tuple[str | None, str], T]], tables: Sequence[sa.Table]
+    ) -> dict[str, T]:
+        names = [table.name for table in tables]
+        found = reflect(self.schema, names, kind=ObjectKind.ANY, scope=ObjectScope.ANY)
+        return {name: description for (_, name), description in found.items()}
+
+
+def _problems_of_each(
+    connection: sa.Connection, tables: Sequence[sa.Table]
+) -> Iterator[list[Problem]]:
+    if unsupported := server_problem(connection):
+        yield from ([Problem(unsupported, _CHANGE_SERVER)] for _ in tables)
+        return
+    for _, group in itertools.groupby(tables, lambda table: table.schema):
+        in_schema = list(group)
+        reflection = _Reflection(connection, in_schema)
+        for table in in_schema:
+            problems = [
+                Problem(text, _MIGRATE) for text in _problems(connection, table, reflection)
             ]
-            problems += [Problem(text, _CHANGE_SERVER) for text in encodings]
-        return problems
+            if _ddl_of(table) == OUTBOX_DDL:
+                encodings = [
+                    *_catalog(connection).encoding_problems(connection),
+                    *limits_of(connection).problems,
+                ]
+                problems += [Problem(text, _CHANGE_SERVER) for text in encodings]
+            yield problems
 
 
-def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
-    statements = table.info.get(DDL, OUTBOX_DDL)
-    key, defined_indexes = table.primary_key.columns.keys(), table.indexes
-    schema = schema_of(table, connection)
-    if schema != table.schema:  # reflection does not apply schema_translate_map
-        columns_only = (sa.Column(one.name, one.type, nullable=one.nullable) for one in table.c)
-        table = sa.Table(table.name, sa.MetaData(), *columns_only, schema=schema)
-    inspector = sa.inspect(connection)
-    try:
-        columns = inspector.get_columns(table.name, schema=table.schema)
-    except NoSuchTableError:
-        raise _missing_table_error(table, statements) from None
-    live = {column["name"]: dict(column) for column in columns}
-    if statements == DURABLE_DDL:
-        yield from _named_index_problems(inspector, table, defined_indexes)
-    if statements != OUTBOX_DDL:
-        yield from (
-            f"table {table.fullname}: {problem}"
-            for problem in _plain_table_problems(connection, inspector, table, live, key)
+def _problems(connection: sa.Connection, table: sa.Table, reflection: _Reflection) -> Iterator[str]:
+    statements = _ddl_of(table)
+    key = table.primary_key.columns.keys()
+    defined_indexes = table.indexes
+    if reflection.schema != table.schema:  # the catalog does not apply schema_translate_map
+        columns = (
+            sa.Column(column.name, column.type, nullable=column.nullable) for column in table.c
         )
+        table = sa.Table(table.name, sa.MetaData(), *columns, schema=reflection.schema)
+    if table.name not in reflection.columns:
+        raise _missing_table_error(table, statements)
+    live = {column["name"]: column for column in reflection.columns[table.name]}
+    if statements == DURABLE_DDL:
+        yield from _named_index_problems(reflection, table, defined_indexes)
+    if statements != OUTBOX_DDL:
+        for problem in _plain_table_problems(connection, reflection, table, live, key):
+            yield f"table {table.fullname}: {problem}"
         return
     yield from _column_problems(table, live, connection.dialect, "an outbox")
-    yield from _key_problems(inspector, table)
-    indexes = inspector.get_indexes(table.name, schema=table.schema)
+    yield from _key_problems(reflection, table)
+    indexes = reflection.indexes[table.name]
     yield from _catalog(connection).outbox_problems(connection, table, indexes)
+
+
+def _ddl_of(table: sa.Table) -> str:
+    return str(table.info.get(DDL, OUTBOX_DDL))
 
 
 def _catalog(connection: sa.Connection) -> ICatalog:
@@ -131,25 +177,24 @@ def _missing_table_error(table: sa.Table, statements: str) -> OutboxSchemaError:
 
 def _plain_table_problems(
     connection: sa.Connection,
-    inspector: sa.Inspector,
+    reflection: _Reflection,
     table: sa.Table,
     live: Mapping[str, Reflected],
     key: list[str],
 ) -> Iterator[str]:
     """Check a table other than the outbox. Its primary key is what detects duplicates."""
     yield from _column_problems(table, live, connection.dialect, "a library")
-    primary = inspector.get_pk_constraint(table.name, schema=table.schema)
-    if set(primary["constrained_columns"]) != set(key):
+    if set(reflection.primary_keys[table.name]["constrained_columns"]) != set(key):
         yield f"the primary key must be ({', '.join(key)})"
     yield from _catalog(connection).storage_problems(connection, table)
 
 
 def _named_index_problems(
-    inspector: sa.Inspector, table: sa.Table, defined: set[sa.Index]
+    reflection: _Reflection, table: sa.Table, defined: set[sa.Index]
 ) -> Iterator[str]:
     live = {
         index["name"]: (index["column_names"], bool(index["unique"]))
-        for index in inspector.get_indexes(table.name, schema=table.schema)
+        for index in reflection.indexes[table.name]
     }
     for index in sorted(defined, key=lambda one: str(one.name)):
         columns, kind = index.columns.keys(), "unique index" if index.unique else "index"
@@ -176,22 +221,14 @@ def _column_problems(
             yield f"column {name} is not {owner} column, so it must be nullable or have a default"
 
 
-def _key_problems(inspector: sa.Inspector, table: sa.Table) -> Iterator[str]:
-    primary = inspector.get_pk_constraint(table.name, schema=table.schema)
-    if primary["constrained_columns"] != ["id"]:
+def _key_problems(reflection: _Reflection, table: sa.Table) -> Iterator[str]:
+    if reflection.primary_keys[table.name]["constrained_columns"] != ["id"]:
         yield "the primary key must be id alone"
-    unique = [
-        found["column_names"]
-        for found in (
-            *inspector.get_unique_constraints(table.name, schema=table.schema),
-            *(
-                index
-                for index in inspector.get_indexes(table.name, schema=table.schema)
-                if index["unique"]
-            ),
-        )
-    ]
-    if ["message_id"] not in unique:
+    unique = [index["column_names"] for index in reflection.indexes[table.name] if index["unique"]]
+    if ["message_id"] in unique:
+        return
+    constraints = reflection.inspector.get_unique_constraints(table.name, schema=table.schema)
+    if ["message_id"] not in (constraint["column_names"] for constraint in constraints):
         yield "message_id must be unique, so that a message is stored only once"
 
 

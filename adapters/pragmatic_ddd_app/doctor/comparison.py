@@ -25,11 +25,11 @@ from pragmatic_ddd_sqlalchemy.operations.doctor.timer_checks import OVERDUE_AFTE
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     SERVED_WITHIN,
     find_read_model_table,
-    has_tables,
 )
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.states import read_statuses
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import schema_of
 
 _RESTART = (
     "this is expected during a deploy; otherwise, as after a rollback, restart one {process} of "
@@ -70,8 +70,6 @@ Part = Callable[[sa.Connection], Iterator[Mismatch]]
 class StoredWorkComparison:
     """The comparison for a process with these roles. It changes nothing.
 
-    Each part needs its own transaction, because the user may lack the grants of another.
-
     Args:
         administration: The application.
         roles: The roles of the process.
@@ -101,12 +99,27 @@ class StoredWorkComparison:
         self._declared = {key_of(registration): registration for registration in registrations}
         self._elsewhere = durable.config.served_elsewhere if durable else ()
         self._read_models = administration.subscriptions.read_models()
-        self._existing_tables: set[sa.Table] = set()
+        self._table_names: dict[str | None, list[str]] = {}  # by schema
 
     def read(self, *parts: Part) -> list[Mismatch]:
         """Run these parts, or all. Leave out those whose tables the user may not read."""
-        parts = parts or (self.subscribers, self.timers, self.sagas)
-        return [mismatch for part in parts for mismatch in self._read_part(part)]
+        remaining = list(parts or (self.subscribers, self.timers, self.sagas))
+        mismatches: list[Mismatch] = []
+
+        def compare(connection: sa.Connection) -> None:
+            while remaining:
+                found = list(remaining[0](connection))  # a part that fails must add nothing
+                mismatches.extend(found)
+                del remaining[0]
+
+        while remaining:
+            try:
+                self._wiring.limited_store().inspect(compare)
+            except OutboxStoreError as error:
+                if not is_permission_error(error):
+                    raise
+                del remaining[:1]  # it may have aborted the transaction, so the rest need a new one
+        return mismatches
 
     def subscribers(self, connection: sa.Connection) -> Iterator[Mismatch]:
         """Compare the subscriptions and their deliveries."""
@@ -173,23 +186,11 @@ class StoredWorkComparison:
         """Return whether this code claims these deliveries as they are stored now."""
         return subscriber.group == self._group and (subscriber.name, event_type) in self._declared
 
-    def _read_part(self, part: Part) -> list[Mismatch]:
-        mismatches: list[Mismatch] = []
-
-        def compare(connection: sa.Connection) -> None:
-            mismatches[:] = part(connection)
-
-        try:
-            self._wiring.limited_store().inspect(compare)
-        except OutboxStoreError as error:
-            if not is_permission_error(error):
-                raise
-        return mismatches
-
     def _has_table(self, connection: sa.Connection, table: sa.Table) -> bool:
-        if table not in self._existing_tables and has_tables([table], connection):
-            self._existing_tables.add(table)
-        return table in self._existing_tables
+        if table.name not in self._table_names.get(table.schema, ()):
+            schema = schema_of(table, connection)
+            self._table_names[table.schema] = sa.inspect(connection).get_table_names(schema)
+        return table.name in self._table_names[table.schema]
 
     def _groups(self, connection: sa.Connection) -> list[Group]:
         """Return the application's group, and those that may be its former ones."""

@@ -32,6 +32,7 @@ from pragmatic_ddd_app.wiring.notifications import notifying
 from pragmatic_ddd_app.wiring.notifier import Senders
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_app.wiring.retention import InboxPurge
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.session.shared_engines import running_on
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import warn_of_unmapped_fields
@@ -108,15 +109,16 @@ class Runtime:
             stack.enter_context(running_on(wiring.engine, wiring.store.table))
             self._validate()
             if subscriptions.durable is not None:
-                with contextlib.closing(self._transactions):
-                    check_not_moved(subscriptions, self._transactions)
+                stack.callback(self._transactions.close)
+                check_not_moved(subscriptions, self._transactions)
+                if not subscriptions.declared:  # otherwise, their registration needs the connection
+                    self._transactions.close()
             uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
             stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
             self._warn_before_registration()
-            if (setup := subscriptions.durable) is not None:
-                stack.callback(self._transactions.close)
-                if setup.recurring and "relay" in roles:
-                    self._transactions.write(setup.register_recurring)
+            setup = subscriptions.durable
+            if setup is not None and setup.recurring and "relay" in roles:
+                self._transactions.write(setup.register_recurring)
             if self.durable is not None:
                 self.durable.register()
             if not self._checks_only:
@@ -327,7 +329,11 @@ class Runtime:
                 "topic and group have no effect with event_manager: configure it instead"
             )
         store = wiring.limited_store()
-        for table in wiring.tables(roles) + self._subscriptions.tables(roles):
-            store.validate_schema(table)
+        tables = wiring.tables(roles) + self._subscriptions.tables(roles)
+        if type(wiring.store).validate_schema is SqlAlchemyOutboxStore.validate_schema:
+            store._validate_schemas(tables)  # noqa: SLF001  # internal to the library
+        else:  # a subclass may accept other tables
+            for table in tables:
+                store.validate_schema(table)
         if wiring.sends and not roles.isdisjoint({"write", "relay"}):
             store.check_may_send()

@@ -40,7 +40,6 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.suspension import begin_with_idle_limit
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
-from pragmatic_ddd_sqlalchemy.row_security import warn_of_hidden_rows
 from pragmatic_ddd_sqlalchemy.rows import (
     as_json,
     batches,
@@ -51,7 +50,7 @@ from pragmatic_ddd_sqlalchemy.rows import (
     fence_of,
     truncated,
 )
-from pragmatic_ddd_sqlalchemy.schema import validate_schema
+from pragmatic_ddd_sqlalchemy.schema import validate_tables
 from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, CdcRows
@@ -441,13 +440,13 @@ class SqlAlchemyOutboxStore:
         By default, it validates the outbox table and the archive, if there is one. It logs a
         warning if row-level security may hide rows from this user.
         """
+        tables = (self.table, self.archive) if table is None else (table,)
+        self._validate_schemas([checked for checked in tables if checked is not None])
 
+    def _validate_schemas(self, tables: Sequence[sa.Table]) -> None:
         def validate(engine: sa.Engine) -> None:
             with interruptible(engine):
-                for checked in (self.table, self.archive) if table is None else (table,):
-                    if checked is not None:
-                        validate_schema(engine, checked)
-                        warn_of_hidden_rows(engine, checked)
+                validate_tables(engine, tables)
 
         self._store_transactions.pool.run(validate)
 

@@ -7,6 +7,9 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_app.administration import Administration
+from pragmatic_ddd_app.doctor.comparison import Mismatch, StoredWorkComparison
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
     durable_tables,
@@ -113,3 +116,23 @@ def test_doctor_skips_the_durable_tables_that_the_user_may_not_read(owner, store
     for check in ("deliveries", "timers"):
         assert by_check[check].status == "skipped"
         assert by_check[check].skip_reason == "this user may not read the durable tables"
+
+
+def test_the_comparison_with_the_code_leaves_out_only_the_part_that_is_denied(owner, store):
+    def reading(table):
+        def part(connection):
+            yield Mismatch(problem=table, fix="none")
+            connection.exec_driver_sql(f"SELECT 1 FROM {table} LIMIT 0")
+
+        return part
+
+    app = Application.service("shop", store.engine, metadata=store.table.metadata, store=store)
+    comparison = StoredWorkComparison(Administration(app._wiring, app._subscriptions), roles=())
+    durable = durable_tables(store.table.metadata)
+    store.table.metadata.create_all(owner)
+    outbox = store.table.fullname
+
+    found = comparison.read(reading(outbox), reading(durable.timers.fullname), reading(outbox))
+    store.close()
+
+    assert [mismatch.problem for mismatch in found] == [outbox, outbox]

@@ -57,13 +57,11 @@ class ICatalog(Protocol):
         min_server_version: The minimum server version, for error messages.
         index_names: Selects the table and the name of each index in the schema of table ``:name``.
         enforces_types: Whether a column's type can truncate or round its values.
-        has_row_security: Whether ``hidden_rows`` can find anything.
     """
 
     min_server_version: str
     index_names: str
     enforces_types: bool = True
-    has_row_security: bool = False
 
     @abstractmethod
     def supports(self, dialect: sa.Dialect) -> bool:

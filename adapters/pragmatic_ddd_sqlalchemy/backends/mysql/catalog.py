@@ -18,14 +18,12 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
 )
 
 _MICROSECONDS = 6
-_ENGINE = sa.text("""
-SELECT engine FROM information_schema.tables
-WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
-""")
 # Without the aliases, MySQL returns the column names in upper case.
 _COLUMNS = sa.text("""
 SELECT column_name AS name, collation_name AS collation,
-    generation_expression AS expression, extra AS extra
+    generation_expression AS expression, extra AS extra,
+    (SELECT t.engine FROM information_schema.tables AS t
+    WHERE t.table_schema = COALESCE(:schema, DATABASE()) AND t.table_name = :name) AS table_engine
 FROM information_schema.columns
 WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
 """)
@@ -56,7 +54,7 @@ class MySqlCatalog(ICatalog):
         yield from _table_problems(connection, table)
 
     def storage_problems(self, connection: sa.Connection, table: sa.Table) -> Iterator[str]:
-        return _storage_problems(connection, table)
+        return _storage_problems(table, _live_columns(connection, table))
 
     def is_exact_time(self, live: AnyType) -> bool:
         return isinstance(live, mysql.DATETIME) and live.fsp == _MICROSECONDS
@@ -79,10 +77,14 @@ def _generated_index_problems(table: sa.Table, indexes: list[Any]) -> Iterator[s
             yield f"missing index {name} on ({', '.join(columns)})"
 
 
+def _live_columns(connection: sa.Connection, table: sa.Table) -> dict[str, sa.Row[Any]]:
+    rows = connection.execute(_COLUMNS, {"schema": table.schema, "name": table.name})
+    return {row.name: row for row in rows}
+
+
 def _table_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
-    yield from _storage_problems(connection, table)
-    where = {"schema": table.schema, "name": table.name}
-    columns = {row.name: row for row in connection.execute(_COLUMNS, where)}
+    columns = _live_columns(connection, table)
+    yield from _storage_problems(table, columns)
     for name, (kind, value) in GENERATED.items():
         live = columns.get(name)
         is_stored = live is not None and "STORED" in str(live.extra).upper()
@@ -90,12 +92,10 @@ def _table_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]
             yield f"column {name} must be {kind} GENERATED ALWAYS AS ({value}) STORED"
 
 
-def _storage_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
-    where = {"schema": table.schema, "name": table.name}
-    engine = connection.execute(_ENGINE, where).scalar_one()
-    if engine != "InnoDB":
+def _storage_problems(table: sa.Table, columns: dict[str, sa.Row[Any]]) -> Iterator[str]:
+    for engine in {column.table_engine for column in columns.values()} - {"InnoDB"}:
         yield f"the table must use InnoDB, not {engine}: the outbox requires transactions"
-    for column in connection.execute(_COLUMNS, where).all():
+    for column in columns.values():
         if column.name in table.columns and column.collation is not None:
             yield from _collation_problems(column.name, str(column.collation))
 

@@ -53,7 +53,6 @@ class PostgreSqlCatalog(ICatalog):
 
     min_server_version = "PostgreSQL 12 (AS MATERIALIZED)"
     index_names = _INDEX_NAMES
-    has_row_security = True
 
     def supports(self, dialect: sa.Dialect) -> bool:
         return (dialect.server_version_info or ()) >= (12,)
