@@ -144,6 +144,13 @@ class TriggeredEvents:
         """Keep the first ``count`` events and discard the rest."""
         del self._items[count:]
 
+    def _has_completion(self) -> bool:
+        """Search only back to the latest timer, which an earlier completion would have rejected."""
+        for item in reversed(self._items):
+            if isinstance(item, Completion | ScheduledEvent):
+                return isinstance(item, Completion)
+        return False
+
 
 @attrs.define(eq=False)
 class _Pending:
@@ -409,7 +416,7 @@ class AggregateRoot(Entity):
             UnitOfWorkError: The aggregate is a saga that has just completed.
             ValueError: ``at`` has no time zone, or the name or the time is out of range.
         """
-        if Completion() in self.triggered_events.mark():
+        if self.triggered_events._has_completion():  # noqa: SLF001  # of this module
             raise UnitOfWorkError(f"timer {name!r} would never fire: the saga has completed")
         checked: DomainEvent | EventFactory
         if callable(event) and not isinstance(event, DomainEvent | type):

@@ -9,6 +9,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import DomainEvent, Saga, handles, starts_with
 from pragmatic_ddd.errors import ForeignEventError, SagaCorrelationError, UnitOfWorkError
+from tests.support.calls import count_calls
 
 HOUR = dt.timedelta(hours=1)
 
@@ -40,8 +41,16 @@ def test_completion_cancels_timers_and_rejects_new_ones():
     assert not saga.is_completing
     saga.complete()
     assert (saga.is_completing, saga.triggered_events.scheduled()) == (True, {})
+    saga.collect_event(event)
     with pytest.raises(UnitOfWorkError, match="has completed"):
         saga.due(event)
+
+
+def test_a_timer_costs_the_same_after_many_others():
+    saga = Reminder.for_key("1")
+    counts = [count_calls(saga.due, Due(aggregate_id="1")) for _ in range(100)]
+
+    assert counts[-1] < 1.2 * counts[1]
 
 
 @pytest.mark.parametrize(
