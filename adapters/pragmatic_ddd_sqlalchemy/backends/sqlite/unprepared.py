@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from typing import cast
 
 import sqlalchemy as sa
+from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
@@ -52,7 +53,10 @@ def mark_unprepared(engine: sa.Engine) -> None:
     """Make the engine's transactions include all their writes."""
     vars(engine.dialect).setdefault(_WRITERS, WriterQueue())
     vars(engine.dialect)[_UNPREPARED] = True
-    sa.event.listen(engine, "before_cursor_execute", _begin_if_missed)
+    context_class = engine.dialect.execution_ctx_cls
+    if not issubclass(context_class, _BeginIfMissed):
+        bases = (_BeginIfMissed, context_class)
+        engine.dialect.execution_ctx_cls = type(context_class.__name__, bases, {})
     sa.event.listen(engine, "reset", _end_failed_commit)
     if engine.dialect.is_async:
         sa.event.listen(engine, "handle_error", _close_cancelled_cursor)
@@ -131,15 +135,18 @@ def commits_each_statement(connection: sa.Connection) -> bool:
     return is_without_begin and driver.isolation_level is None
 
 
-def _begin_if_missed(
-    connection: sa.Connection, _cursor: object, statement: str, *_: object
-) -> None:
-    driver = _driver(connection)
-    if driver.in_transaction:
-        if (transaction := connection.get_transaction()) is not None:
-            connection.info[_BEGUN] = weakref.ref(transaction)
-    elif _MISSED_BY_DRIVER.match(statement) and not commits_each_statement(connection):
-        connection.exec_driver_sql(f"BEGIN {driver.isolation_level or 'DEFERRED'}")
+class _BeginIfMissed(DefaultExecutionContext):
+    """Not a listener, which would make SQLAlchemy dispatch all other engine events too."""
+
+    def pre_exec(self) -> None:
+        super().pre_exec()  # type: ignore[no-untyped-call]  # SQLAlchemy does not annotate it
+        connection = self.root_connection
+        driver = _driver(connection)
+        if driver.in_transaction:
+            if (transaction := connection.get_transaction()) is not None:
+                connection.info[_BEGUN] = weakref.ref(transaction)
+        elif _MISSED_BY_DRIVER.match(self.statement) and not commits_each_statement(connection):
+            connection.exec_driver_sql(f"BEGIN {driver.isolation_level or 'DEFERRED'}")
 
 
 def _end_failed_commit(

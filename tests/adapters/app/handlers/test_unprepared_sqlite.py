@@ -96,7 +96,22 @@ def insert_with_cte(session):
     session.execute(sa.text(INSERT_WITH))
 
 
-@pytest.mark.parametrize("change", [add_in_savepoint, insert_with_cte])
+def insert_through_a_dialect_listener(session):
+    @sa.event.listens_for(session.bind, "do_execute_no_params")
+    def execute(cursor, statement, _context):
+        cursor.execute(statement)
+        return True
+
+    session.connection().exec_driver_sql(INSERT_WITH, execution_options={"no_parameters": True})
+
+
+def test_the_engine_dispatches_no_statement_events(app):
+    assert not app.engine._has_events
+
+
+@pytest.mark.parametrize(
+    "change", [add_in_savepoint, insert_with_cte, insert_through_a_dialect_listener]
+)
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_a_change_and_its_event_are_atomic(app, database, change, is_committed):
     with app.session() as session:
