@@ -9,8 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only
 
-from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.aggregate import forget_operations, pull_broken_rules
+from pragmatic_ddd.domain.aggregate import pull_broken_rules
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_app.handlers.stages import values_of
@@ -54,17 +53,22 @@ def joined_transaction(session: Session, outbox: sa.Table) -> Iterator[SqlAlchem
         connection = session.connection(bind_arguments={"clause": sa.update(outbox)})
         transactions_of(connection.dialect).take_write_lock(connection, None)
     stack = cast("FrameStack", cast("OutboxSession", session).outbox_work.stack)  # it has begun
-    with JoinedUnitOfWork(session) as work, _separate_operations(session, stack):
+    with JoinedUnitOfWork(session) as work:
+        # The command's events get the operations that they would have if it ran alone.
+        operations = stack.operations()
+        stack.reset_operations(())
         try:
             yield work
-            stack.check_rules()
+            stack.check_new_rules()
             work.commit()
         except BaseException:
             # Entering has checked the caller's rules, so these are the command's own.
             stack.rule_error = None
-            for aggregate in _aggregates(session, stack):
+            for aggregate in stack.find_annotated():
                 pull_broken_rules(aggregate)
             raise
+        finally:
+            stack.reset_operations(operations)
 
 
 @contextlib.contextmanager
@@ -116,24 +120,3 @@ def _committing(work: SqlAlchemyUnitOfWork) -> Iterator[None]:
         cleanup.push(lambda *failure: await_only(async_work.__aexit__(*failure)))
         yield
         await_only(async_work.commit())
-
-
-@contextlib.contextmanager
-def _separate_operations(session: Session, stack: FrameStack) -> Iterator[None]:
-    """Give a joined command's events the operations that they would have if it ran alone."""
-    earlier: list[tuple[AggregateRoot, str]] = []
-    for aggregate in _aggregates(session, stack):
-        earlier += [(aggregate, code) for code in aggregate.triggered_operations]
-        forget_operations(aggregate)
-    try:
-        yield
-    finally:
-        for aggregate in _aggregates(session, stack):
-            forget_operations(aggregate)
-        for aggregate, code in earlier:
-            aggregate.triggered_operations.add(code)
-
-
-def _aggregates(session: Session, stack: FrameStack) -> list[AggregateRoot]:
-    loaded = [instance for instance in session if isinstance(instance, AggregateRoot)]
-    return loaded + stack.aggregates

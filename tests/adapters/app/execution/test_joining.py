@@ -22,6 +22,7 @@ from tests.adapters.app.execution.bank import (
     on_every_database,
     sync_only,
 )
+from tests.support.calls import count_calls
 from tests.support.waiting import eventually
 
 
@@ -77,13 +78,28 @@ def test_operations_stay_within_their_command(bank, outbox_tester):
 
     def outer(account_id, work):
         work.get(Account, account_id).record_operation("outer")
+        bank.execute(inner, 2)
         bank.execute(inner)
         deposit(account_id, work)
 
     tester = outbox_tester(bank.app)
     bank.execute(outer)
 
-    assert [event.operation_code for event in tester.committed()] == [None, "outer"]
+    events = filter(of_first_account, tester.committed())
+    assert [event.operation_code for event in events] == [None, "outer"]
+
+
+@sync_only
+def test_a_command_does_not_visit_the_aggregates_of_earlier_ones(bank):
+    def outer(_, work):
+        bank.execute(deposit)  # compiles the statements
+        alone = count_calls(bank.execute, deposit)
+        for account_id in range(3, 103):
+            work.add(Account(id=account_id, balance=0).deposit())
+        bank.execute(deposit)
+        return count_calls(bank.execute, deposit) - alone
+
+    assert bank.execute(outer) < 4 * 100  # SQLAlchemy takes one call to list each
 
 
 @on_every_database
