@@ -19,6 +19,7 @@ events too, which costs about 8% of every transaction in the process.
 
 import contextlib
 import functools
+import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary, ref
@@ -37,7 +38,7 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend, transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import database_of, is_autocommit
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
-from pragmatic_ddd_sqlalchemy.session.savepoints import EventStatus, FrameStack
+from pragmatic_ddd_sqlalchemy.session.savepoints import EventStatus, FrameStack, State
 
 _misuse = MisuseLog(__name__)
 
@@ -195,11 +196,6 @@ def _check_commit(connection: PoolProxiedConnection) -> None:
         participant.check_committable()
 
 
-def _is_commit_statement(statement: str, dialect: sa.Dialect) -> bool:
-    """Return whether a statement commits the transaction without SQLAlchemy's knowledge."""
-    return transactions_of(dialect).commit_statements.match(statement) is not None
-
-
 def check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
     """Call ``check`` just before a transaction commits. If it raises, nothing is committed."""
     _guard(root.connection.dialect)
@@ -219,8 +215,10 @@ def _guard(dialect: sa.Dialect) -> None:
     if _GUARDED not in vars(dialect):  # a store may have wrapped do_commit since
         vars(dialect)[_GUARDED] = True
         watch_errors(dialect)
+        commits = transactions_of(dialect).commit_statements
+        execute = functools.partial(_checked_execute, dialect.do_execute, commits=commits)
         # Not a listener, because adding one fails the threads that are running the others.
-        vars(dialect)["do_execute"] = functools.partial(_checked_execute, dialect.do_execute)
+        vars(dialect)["do_execute"] = execute
         guarded = _GuardedCommit(dialect, dialect.do_commit)
         dialect.do_commit = guarded  # type: ignore[method-assign,assignment]
         two_phase = _GuardedTwoPhase(
@@ -236,8 +234,10 @@ def _checked_execute(
     statement: str,
     parameters: object,
     context: ExecutionContext | None = None,
+    *,
+    commits: re.Pattern[str],
 ) -> None:
-    if context is not None and _is_commit_statement(statement, context.dialect):
+    if context is not None and commits.match(statement):
         _check_commit_statement(context)
     do_execute(cursor, statement, parameters, context)
 
@@ -339,7 +339,7 @@ class _UnattachedTransaction:
 def watch_unattached_sessions() -> None:
     """Start checking every session of the process that has no outbox attached."""
     observe_by_default(note_collection)
-    sa.event.listen(Session, "after_attach", _after_attach)
+    sa.event.listen(Session, "after_attach", _after_attach, raw=True)
     sa.event.listen(Session, "after_begin", _after_begin)
     sa.event.listen(Session, "after_flush", _after_flush)
     sa.event.listen(Session, "before_commit", _before_commit)
@@ -390,8 +390,9 @@ def _depth(session: Session) -> int:
     return depth
 
 
-def _after_attach(session: Session, instance: object) -> None:
-    _track_saved(session, instance, instance)
+def _after_attach(session: Session, state: State) -> None:
+    if issubclass(state.class_, AggregateRoot):  # no mapper has an event for this
+        _track_saved(session, state.obj(), state.obj())
 
 
 def _after_begin(session: Session, begun: SessionTransaction, connection: sa.Connection) -> None:

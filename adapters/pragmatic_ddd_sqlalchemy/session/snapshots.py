@@ -2,7 +2,7 @@
 
 A snapshot is taken whenever a value is loaded or written, because a method changes the value before
 it raises the event. Snapshots are kept in ``InstanceState.info``, so they follow an object that is
-detached, pickled or deep-copied. Only classes with mutable attributes get listeners.
+detached, pickled or deep-copied. Only classes with mutable attributes take snapshots.
 """
 
 import contextlib
@@ -26,6 +26,7 @@ from sqlalchemy.orm import (
 )
 
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.invariants import invariants_of
 from pragmatic_ddd_sqlalchemy.backends.selection import BACKENDS
 from pragmatic_ddd_sqlalchemy.column_types.enum_value import EnumValueType
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
@@ -33,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.column_types.utc_instant import UtcInstantType
 from pragmatic_ddd_sqlalchemy.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.children import (
     declared_relationships,
+    forget_mappings,
     holds_children,
     root_mappers,
 )
@@ -266,13 +268,18 @@ class _AggregateMappers:
         sa.event.listen(mapper, "mapper_configured", self.configured)
 
     def configured(self, mapper: Mapper[Any], cls: type) -> None:
-        if issubclass(cls, AggregateRoot) or not self.members.isdisjoint(mapper.iterate_to_root()):
+        is_root = issubclass(cls, AggregateRoot)
+        is_member = is_root or not self.members.isdisjoint(mapper.iterate_to_root())
+        # An invariant on any other class is a mistake, which loading it then reports.
+        if is_member or invariants_of(cls):
             self.add(mapper)
-        for relationship in declared_relationships(mapper):
-            if relationship.backref:  # it may have made this class a child of the target
-                for target in self.members.intersection(relationship.mapper.self_and_descendants):
-                    self.add(target)
-        mutable_attributes.cache_clear()
+
+    def attribute_added(self, cls: type, *_: object) -> None:
+        """A backref or an assignment can give children to a class that is configured already."""
+        mapper: Mapper[Any] | None = sa.inspect(cls, raiseerr=False)
+        if mapper is not None and mapper in self.inspected:
+            self.add(mapper)
+            forget_mappings()
 
     def add(self, mapper: Mapper[Any]) -> None:
         self.members.add(mapper)
@@ -281,10 +288,11 @@ class _AggregateMappers:
         if mapper not in self.inspected:
             self.inspected.add(mapper)
             sa.event.listen(mapper, "before_update", restore_row, raw=True)
-            sa.event.listen(mapper, "load", _note_streaming, raw=True)
             warn_of_optional_composites(mapper)
             if mutable := _find_mutable_attributes(mapper):
                 mutable.listen(mapper)
+            sa.event.listen(mapper, "load", _note_load, raw=True)  # it may need the snapshots
+            mutable_attributes.cache_clear()
         for relationship in filter(holds_children, declared_relationships(mapper)):
             for child in relationship.mapper.self_and_descendants:
                 if child not in self.members:
@@ -293,9 +301,10 @@ class _AggregateMappers:
 
 @functools.cache
 def take_snapshots() -> _AggregateMappers:
-    """From now on, take snapshots of all roots and children. Idempotent."""
+    """From now on, report the loads of all roots and children, and take snapshots. Idempotent."""
     mappers = _AggregateMappers()
     sa.event.listen(Mapper, "before_mapper_configured", mappers.before_configured)
+    sa.event.listen(object, "attribute_instrument", mappers.attribute_added, propagate=True)
     for mapper in root_mappers():
         mappers.add(mapper)
     return mappers
@@ -329,11 +338,13 @@ def may_have_changed_in_place(state: State) -> bool:
     return mutable is not None and bool(mutable.differing_columns(state))
 
 
-def _note_streaming(state: State, context: QueryContext | None) -> None:
-    if getattr(context, "yield_per", None):  # merge() passes no context
-        work = getattr(state.session, "outbox_work", None)
-        if work is not None:
+def _note_load(state: State, context: QueryContext | None) -> None:
+    session = state.session
+    work = getattr(session, "outbox_work", None)
+    if work is not None and context is not None:  # merge() passes none, and has attached the object
+        if getattr(context, "yield_per", None):
             work.mutations.note_streamed(state)
+        work.enter(session, state.obj())
 
 
 def _find_mutable_attributes(mapper: Mapper[Any]) -> MutableAttributes | None:
