@@ -26,6 +26,7 @@ from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.sql import as_dicts, as_rows
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 T = TypeVar("T")
 
@@ -127,7 +128,11 @@ class SagaOperations:
         self._table = subscribers.tables.sagas
         self._deliveries = subscribers.tables.deliveries
         self._group = subscribers.group
-        self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
+        self._subscribers = subscribers
+
+    @property
+    def _transactions(self) -> StoreTransactions:
+        return self._subscribers._transactions  # noqa: SLF001  # a tester can replace them
 
     def summary(self) -> list[SagaSummary]:
         """Return the backlog of each saga. Its cost does not grow with completed instances."""

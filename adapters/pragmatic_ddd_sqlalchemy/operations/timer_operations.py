@@ -28,6 +28,7 @@ from pragmatic_ddd_sqlalchemy.timers.store import (
     message_in,
     primary_key_of,
 )
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
 
@@ -123,7 +124,11 @@ class TimerOperations:
         self._rows = rows or TimerRows(subscribers.tables, subscribers.store)
         self._table = subscribers.tables.timers
         self._batch_size = subscribers.batch_size
-        self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
+        self._subscribers = subscribers
+
+    @property
+    def _transactions(self) -> StoreTransactions:
+        return self._subscribers._transactions  # noqa: SLF001  # a tester can replace them
 
     def backlog(self) -> TimerBacklog:
         """Count the overdue timers. Its cost does not grow with the others."""

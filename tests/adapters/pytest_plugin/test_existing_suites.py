@@ -363,3 +363,32 @@ def test_a_whole_suite_passes(runner, summary, tmp_path):
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
     assert summary in output
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        pytest.param(lambda app: app.timers.search(), id="timers"),
+        pytest.param(lambda app: app.sagas.summary(), id="sagas"),
+        pytest.param(lambda app: app.jobs.find("unknown"), id="jobs"),
+        pytest.param(lambda app: app.history.timeline("order", "o-1"), id="history"),
+    ],
+)
+def test_the_operations_use_the_suites_engine_until_the_tester_closes(app, tmp_path, read):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/suite.db")
+    create_tables(app, engine)
+    used = set()
+    for watched in (engine, app.engine):
+        sa.event.listen(
+            watched, "before_cursor_execute", lambda connection, *_: used.add(connection.engine.url)
+        )
+
+    with contextlib.closing(OutboxTester(app, engine=engine)):
+        read(app)
+        assert used == {engine.url}
+    engine.dispose()
+    used.clear()
+    read(app)
+    app.store.close()
+
+    assert used == {app.engine.url}

@@ -20,6 +20,7 @@ from pragmatic_ddd_sqlalchemy.operations.uuid_spellings import other_spellings
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, truncated
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH, MAX_KEY_LENGTH
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
 
@@ -40,7 +41,11 @@ class HistoryOperations:
         self._timers = TimerOperations(subscribers, rows)
         self._rows = rows or TimerRows(subscribers.tables, subscribers.store)
         self.group = subscribers.group
-        self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
+        self._subscribers = subscribers
+
+    @property
+    def _transactions(self) -> StoreTransactions:
+        return self._subscribers._transactions  # noqa: SLF001  # a tester can replace them
 
     def timeline(
         self,

@@ -41,6 +41,7 @@ from pragmatic_ddd_sqlalchemy.rows import distinct_keys
 from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.tables import ERASED
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
 
@@ -78,7 +79,10 @@ class JobOperations:
         self._declarations = declarations
         self._only_outbox = only_outbox
         self._names = DeclaredNames.of(() if declarations is None else declarations.event_classes)
-        self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
+
+    @property
+    def _transactions(self) -> StoreTransactions:
+        return self._subscribers._transactions  # noqa: SLF001  # a tester can replace them
 
     @property
     def _can_run_again(self) -> bool:
