@@ -8,7 +8,7 @@ work without pytest, as in a ``unittest`` suite.
 import importlib.util
 import typing
 
-from pragmatic_ddd_pytest import lazy_imports
+from pragmatic_ddd_pytest import lazy_imports, rewriting
 
 if importlib.util.find_spec("pytest") is not None:
     from pragmatic_ddd_pytest.plugin import (
@@ -17,6 +17,8 @@ if importlib.util.find_spec("pytest") is not None:
         pytest_runtest_call,
         pytest_runtest_teardown,
     )
+
+    rewriting.skip_the_library()
 
 if typing.TYPE_CHECKING:
     from pragmatic_ddd_pytest.assertions import assert_events as assert_events

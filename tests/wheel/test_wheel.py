@@ -128,6 +128,16 @@ def test_the_wheel_runs_the_quickstart_and_the_readme_in_an_environment_of_its_o
     assert _run(str(python), "receipts.py", cwd=tmp_path) == request.prints
 
 
+def test_pytest_rewrites_only_the_contract_suites_of_the_wheel(wheel: Path, tmp_path: Path) -> None:
+    """An editable installation lists no modules, so pytest rewrites none of them."""
+    shutil.unpack_archive(wheel, tmp_path, "zip")
+    shutil.copy(Path(__file__).parent / "programs" / "rewritten_modules.py", tmp_path)
+    (tmp_path / "pragmatic_ddd_other").mkdir()
+    (tmp_path / "pragmatic_ddd_other" / "test_adapter.py").touch()
+
+    _run(sys.executable, "-m", "pytest", "rewritten_modules.py", cwd=tmp_path)
+
+
 def _names_in(wheel: Path) -> list[str]:
     with zipfile.ZipFile(wheel) as archive:
         return archive.namelist()
@@ -156,5 +166,5 @@ def _run(*command: str, cwd: Path) -> str:
     done = subprocess.run(
         command, capture_output=True, text=True, check=False, cwd=cwd, env=environment
     )
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
