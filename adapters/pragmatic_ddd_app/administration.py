@@ -23,10 +23,10 @@ from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
 from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_sqlalchemy import operations
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
-from pragmatic_ddd_sqlalchemy.operations.jobs.repetition import JobDeclarations
 from pragmatic_ddd_sqlalchemy.operations.resend_review import KnownConsumers, KnownInbox
 from pragmatic_ddd_sqlalchemy.tables import DDL
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
@@ -49,7 +49,7 @@ class Administration:
             return ConsumerDeadLetters(manager.dead_letter_queue())
         return None
 
-    def operations(self) -> OutboxOperations:
+    def outbox_operations(self) -> OutboxOperations:
         names = DeclaredNames.of(self.wiring.messaging.events)
         return OutboxOperations(self.wiring.store, consumers=self.consumers, is_job=names.is_job)
 
@@ -90,8 +90,10 @@ class Administration:
         has_broker = self.wiring.messaging.has_broker
         return KnownConsumers(durable_retentions=retentions, inboxes=inboxes, has_broker=has_broker)
 
-    def job_declarations(self) -> JobDeclarations:
-        return JobDeclarations(
+    def jobs(self, subscribers: SubscriberOperations) -> "operations.JobOperations":
+        from pragmatic_ddd_sqlalchemy.operations.jobs.repetition import JobDeclarations
+
+        declarations = JobDeclarations(
             encoding=self.wiring.outbox.encoding,
             event_classes=self.wiring.messaging.events,
             subscribers_of=lambda job: [
@@ -100,6 +102,7 @@ class Administration:
             is_latest_only=self._is_latest_only,
             has_broker=self.wiring.messaging.has_broker,
         )
+        return operations.JobOperations(subscribers, self.timer_rows(), declarations)
 
     def _is_latest_only(self, job: type[DomainEvent], message: OutboxMessage) -> bool:
         declared = self.subscriptions.declared

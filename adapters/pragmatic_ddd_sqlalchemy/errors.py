@@ -41,7 +41,7 @@ from pragmatic_ddd.errors import (
     VersionMismatchError,
 )
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
-from pragmatic_ddd_sqlalchemy.backends.selection import BACKENDS
+from pragmatic_ddd_sqlalchemy.backends.selection import ERROR_CLASSIFIERS
 from pragmatic_ddd_sqlalchemy.error_origins import is_from_commit, is_unwrapped_driver_error
 from pragmatic_ddd_sqlalchemy.error_types import (
     ColumnValueError,
@@ -85,8 +85,8 @@ def causes_of(error: BaseException | None) -> Cause:
     """Classify a SQLAlchemy error. It does not name its database, but their codes all differ."""
     causes = Cause.UNKNOWN
     if isinstance(error, DBAPIError):
-        for backend in BACKENDS:
-            causes |= backend.causes_of(error)
+        for classify in ERROR_CLASSIFIERS:
+            causes |= classify(error)
     return causes
 
 

@@ -69,8 +69,12 @@ def _classes_in(annotation, owner):
     if isinstance(annotation, typing.ForwardRef):
         annotation = annotation.__forward_arg__
     if isinstance(annotation, str):
-        names = [node.id for node in ast.walk(ast.parse(annotation)) if isinstance(node, ast.Name)]
-        parts = [_global(owner.__module__, name) for name in names]
+        nodes = ast.walk(ast.parse(annotation))
+        paths = [ast.unparse(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
+        parts = [
+            functools.reduce(getattr, attributes, _global(owner.__module__, name))
+            for name, *attributes in (path.split(".") for path in paths)
+        ]
     elif isinstance(annotation, list):
         parts = annotation
     elif typing.get_origin(annotation) is typing.Literal:

@@ -6,6 +6,7 @@ it has its own working directory, shares no state with other pages, and exits no
 
 import gc
 import importlib
+import inspect
 import json
 import os
 import signal
@@ -30,7 +31,7 @@ def run_in_fork(parent: subprocess.Popen[str], page: Path, folder: Path) -> tupl
 
 
 def main() -> None:
-    importlib.import_module(PRELOADED)
+    inspect.getmembers(importlib.import_module(PRELOADED))  # loads the deferred exports
     gc.freeze()  # a collection in a fork would copy every memory page
     for request in sys.stdin:
         page, folder = json.loads(request)

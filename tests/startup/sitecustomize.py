@@ -12,7 +12,15 @@ from importlib.machinery import PathFinder, SourceFileLoader
 _THRESHOLDS = (20_000, 4, 4)
 # Programs import these first. An adapter for a broker may be imported later, when a freeze would
 # also include the program's own objects.
-_LARGE_PACKAGES = ("pragmatic_ddd", "pragmatic_ddd_app", "pragmatic_ddd_sqlalchemy")
+_LARGE_MODULES = (
+    "pragmatic_ddd",
+    "pragmatic_ddd_app",
+    "pragmatic_ddd_sqlalchemy",
+    # Those two packages defer their exports, so most of their code is loaded by these.
+    "pragmatic_ddd_app.application",
+    "pragmatic_ddd_sqlalchemy.outbox",
+    "pragmatic_ddd_sqlalchemy.store.outbox_store",
+)
 
 
 class _FreezingLoader(SourceFileLoader):
@@ -23,11 +31,11 @@ class _FreezingLoader(SourceFileLoader):
         gc.freeze()
 
 
-class _LargePackageFinder:
+class _LargeModuleFinder:
     @staticmethod
     def find_spec(name, path=None, _target=None):
         # Hypothesis warns if it first runs after a freeze, so tests/conftest.py freezes later.
-        if name not in _LARGE_PACKAGES or "hypothesis" in sys.modules:
+        if name not in _LARGE_MODULES or "hypothesis" in sys.modules:
             return None
         spec = PathFinder.find_spec(name, path)
         if spec is None or type(spec.loader) is not SourceFileLoader:
@@ -37,4 +45,4 @@ class _LargePackageFinder:
 
 
 gc.set_threshold(*_THRESHOLDS)
-sys.meta_path.insert(0, _LargePackageFinder)
+sys.meta_path.insert(0, _LargeModuleFinder)

@@ -1,6 +1,7 @@
 """Each package's `__all__` lists exactly its public names."""
 
 import importlib
+import inspect
 from pathlib import Path
 from types import ModuleType
 
@@ -42,6 +43,6 @@ def test_the_errors_module_exports_every_public_name_that_it_defines() -> None:
 def _public_names(package: ModuleType) -> set[str]:
     return {
         name
-        for name, value in vars(package).items()
+        for name, value in inspect.getmembers(package)
         if not name.startswith("_") and not isinstance(value, ModuleType)
     }

@@ -4,14 +4,12 @@ from collections.abc import Callable
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import ICatalog
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import CdcSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IConnections
 from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import IDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IDatabaseChecks
-from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 from pragmatic_ddd_sqlalchemy.backends.interfaces.inboxes import InboxStatements
 from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import INotifications
 from pragmatic_ddd_sqlalchemy.backends.interfaces.operations import IOperationsSql
@@ -34,11 +32,10 @@ class Backend:
     """One database's implementation of each interface. It has no state, so engines share it.
 
     Attributes:
-        names: The names of its SQLAlchemy dialects.
+        name: The name of its main SQLAlchemy dialect.
         syntax: The pieces from which shared statements are built.
         outbox: Returns the statements for an outbox table and a head start in seconds.
         cdc: Returns those for change data capture. ``None`` if no connector reads this database.
-        causes_of: Classifies an error. It knows no cause for an error of another database.
         connections: The limits, settings and idle timeouts of connections.
         server: Finds and ends sessions. ``None`` if the database runs inside the process.
         transactions: How it locks, commits and isolates transactions.
@@ -55,11 +52,10 @@ class Backend:
         notifications: Wakes other processes. ``None`` if they can only poll.
     """
 
-    names: tuple[str, ...]
+    name: str
     syntax: ISyntax
     outbox: Callable[[sa.Table, sa.Dialect, int], IOutboxDialect]
     cdc: Callable[[sa.Table, sa.Dialect], CdcSql] | None
-    causes_of: Callable[[DBAPIError], Cause]
     connections: IConnections
     server: IServer | None
     transactions: ITransactionRules

@@ -1,4 +1,6 @@
-"""Selects the back end for a SQLAlchemy dialect."""
+"""Selects the back end for a SQLAlchemy dialect, and imports only that one."""
+
+import functools
 
 import sqlalchemy as sa
 
@@ -10,13 +12,14 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import SelectT
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import ITransactionRules
 from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import IUserColumns
-from pragmatic_ddd_sqlalchemy.backends.mysql.backend import MYSQL
-from pragmatic_ddd_sqlalchemy.backends.postgresql.backend import POSTGRESQL
-from pragmatic_ddd_sqlalchemy.backends.sqlite.backend import SQLITE
+from pragmatic_ddd_sqlalchemy.backends.mysql import errors as mysql_errors
+from pragmatic_ddd_sqlalchemy.backends.postgresql import errors as postgresql_errors
+from pragmatic_ddd_sqlalchemy.backends.sqlite import errors as sqlite_errors
+from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 
-BACKENDS = (POSTGRESQL, MYSQL, SQLITE)
-
-_BY_NAME = {name: backend for backend in BACKENDS for name in backend.names}
+DIALECT_NAMES = ("postgresql", *MYSQL, "sqlite")
+# An error does not name its database. Each of these knows no cause for another database's error.
+ERROR_CLASSIFIERS = (postgresql_errors.causes_of, mysql_errors.causes_of, sqlite_errors.causes_of)
 
 
 class _StandardRules(ITransactionRules, IRollbackRules, IUserColumns):
@@ -26,9 +29,22 @@ class _StandardRules(ITransactionRules, IRollbackRules, IUserColumns):
 _STANDARD_RULES = _StandardRules()
 
 
+@functools.cache
 def find_backend(dialect_name: str) -> Backend | None:
     """Return the back end for a dialect's name, or ``None`` if the database is not supported."""
-    return _BY_NAME.get(dialect_name)
+    if dialect_name == "postgresql":
+        from pragmatic_ddd_sqlalchemy.backends.postgresql import backend as postgresql
+
+        return postgresql.POSTGRESQL
+    if dialect_name in MYSQL:
+        from pragmatic_ddd_sqlalchemy.backends.mysql import backend as mysql
+
+        return mysql.MYSQL
+    if dialect_name == "sqlite":
+        from pragmatic_ddd_sqlalchemy.backends.sqlite import backend as sqlite
+
+        return sqlite.SQLITE
+    return None
 
 
 def backend_of(dialect: sa.Dialect) -> Backend:
@@ -37,41 +53,41 @@ def backend_of(dialect: sa.Dialect) -> Backend:
     Raises:
         OutboxSchemaError: The database is not supported.
     """
-    backend = _BY_NAME.get(dialect.name)
+    backend = find_backend(dialect.name)
     if backend is None:
         raise OutboxSchemaError(
-            [f"unsupported database {dialect.name!r}: expected one of {', '.join(_BY_NAME)}"]
+            [f"unsupported database {dialect.name!r}: expected one of {', '.join(DIALECT_NAMES)}"]
         )
     return backend
 
 
 def transactions_of(dialect: sa.Dialect) -> ITransactionRules:
     """Return the transaction rules of any database."""
-    backend = _BY_NAME.get(dialect.name)
+    backend = find_backend(dialect.name)
     return _STANDARD_RULES if backend is None else backend.transactions
 
 
 def rollbacks_of(dialect: sa.Dialect) -> IRollbackRules:
     """Return the rollback rules of any database."""
-    backend = _BY_NAME.get(dialect.name)
+    backend = find_backend(dialect.name)
     return _STANDARD_RULES if backend is None else backend.rollbacks
 
 
 def columns_of(dialect: sa.Dialect) -> IUserColumns:
     """Return how any database treats the application's columns."""
-    backend = _BY_NAME.get(dialect.name)
+    backend = find_backend(dialect.name)
     return _STANDARD_RULES if backend is None else backend.user_columns
 
 
 def server_of(dialect: sa.Dialect) -> IServer | None:
     """Return the server of a supported database that has one."""
-    backend = _BY_NAME.get(dialect.name)
+    backend = find_backend(dialect.name)
     return None if backend is None else backend.server
 
 
 def is_embedded(dialect: sa.Dialect) -> bool:
     """Return whether the database is known to run inside the process."""
-    backend = _BY_NAME.get(dialect.name)
+    backend = find_backend(dialect.name)
     return backend is not None and backend.server is None
 
 
@@ -86,6 +102,6 @@ def outbox_dialect(table: sa.Table, dialect: sa.Dialect, head_start: int = 0) ->
 
 def force_index(query: SelectT, table: sa.Table, index: str) -> SelectT:
     """Make a query read a table by an index, on each database whose planner needs that hint."""
-    for backend in BACKENDS:
-        query = backend.syntax.force_index(query, table, index)
+    for name in MYSQL:
+        query = query.with_hint(table, f"FORCE INDEX ({index})", name)
     return query

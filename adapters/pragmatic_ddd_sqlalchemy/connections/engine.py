@@ -327,7 +327,7 @@ def database_of(url: sa.URL) -> tuple[str, object]:
     backend = find_backend(url.get_backend_name())
     if backend is None:
         return url.get_backend_name(), url.database
-    name = backend.names[0]
+    name = backend.name
     if backend.server is not None:
         return name, url.database
     if not url.database or ":memory:" in url.database:

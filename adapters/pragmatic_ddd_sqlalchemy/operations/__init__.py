@@ -1,61 +1,66 @@
 """Operating an outbox, durable subscribers, timers and sagas: status, search and repairs."""
 
-from pragmatic_ddd_sqlalchemy.operations.activity import ActivityInterval
-from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CheckResult, DatabaseChecks
-from pragmatic_ddd_sqlalchemy.operations.error_groups import (
-    DeadLetterSummary,
-    ErrorGroup,
-    group_by_error,
-)
-from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
-from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate
-from pragmatic_ddd_sqlalchemy.operations.history.erasure import ErasureReport
-from pragmatic_ddd_sqlalchemy.operations.history.history_operations import HistoryOperations
-from pragmatic_ddd_sqlalchemy.operations.history.timeline import (
-    Timeline,
-    TimelineDelivery,
-    TimelineEvent,
-)
-from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import CancelReport, NotCancelled
-from pragmatic_ddd_sqlalchemy.operations.jobs.job_operations import JobOperations
-from pragmatic_ddd_sqlalchemy.operations.jobs.views import (
-    JobPage,
-    JobView,
-    Outcome,
-    SubscriberOutcome,
-)
-from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
-    MessageDetail,
-    MessagePage,
-    OutboxOperations,
-)
-from pragmatic_ddd_sqlalchemy.operations.read_model_operations import ReadModelOperations
-from pragmatic_ddd_sqlalchemy.operations.saga_operations import (
-    SagaDetail,
-    SagaEntry,
-    SagaFailure,
-    SagaOperations,
-    SagaPage,
-    SagaSummary,
-)
-from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, StatusReport
-from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import (
-    DeliveryDetail,
-    DeliveryEntry,
-    DeliveryOperations,
-    DeliveryPage,
-    SubscriberOperations,
-)
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberStatus
-from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
-    TimerDetail,
-    TimerEntry,
-    TimerFilter,
-    TimerOperations,
-    TimerPage,
-)
-from pragmatic_ddd_sqlalchemy.read_models.review import RebuildPlan
-from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelPhase, ReadModelStatus
+import typing
+
+from pragmatic_ddd import _lazy_exports
+
+if typing.TYPE_CHECKING or not _lazy_exports.defer(__name__):
+    from pragmatic_ddd_sqlalchemy.operations.activity import ActivityInterval
+    from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CheckResult, DatabaseChecks
+    from pragmatic_ddd_sqlalchemy.operations.error_groups import (
+        DeadLetterSummary,
+        ErrorGroup,
+        group_by_error,
+    )
+    from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
+    from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate
+    from pragmatic_ddd_sqlalchemy.operations.history.erasure import ErasureReport
+    from pragmatic_ddd_sqlalchemy.operations.history.history_operations import HistoryOperations
+    from pragmatic_ddd_sqlalchemy.operations.history.timeline import (
+        Timeline,
+        TimelineDelivery,
+        TimelineEvent,
+    )
+    from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import CancelReport, NotCancelled
+    from pragmatic_ddd_sqlalchemy.operations.jobs.job_operations import JobOperations
+    from pragmatic_ddd_sqlalchemy.operations.jobs.views import (
+        JobPage,
+        JobView,
+        Outcome,
+        SubscriberOutcome,
+    )
+    from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
+        MessageDetail,
+        MessagePage,
+        OutboxOperations,
+    )
+    from pragmatic_ddd_sqlalchemy.operations.read_model_operations import ReadModelOperations
+    from pragmatic_ddd_sqlalchemy.operations.saga_operations import (
+        SagaDetail,
+        SagaEntry,
+        SagaFailure,
+        SagaOperations,
+        SagaPage,
+        SagaSummary,
+    )
+    from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, StatusReport
+    from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import (
+        DeliveryDetail,
+        DeliveryEntry,
+        DeliveryOperations,
+        DeliveryPage,
+        SubscriberOperations,
+    )
+    from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberStatus
+    from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
+        TimerDetail,
+        TimerEntry,
+        TimerFilter,
+        TimerOperations,
+        TimerPage,
+    )
+    from pragmatic_ddd_sqlalchemy.read_models.review import RebuildPlan
+    from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelPhase, ReadModelStatus
 
 __all__ = [
     "ActivityInterval",

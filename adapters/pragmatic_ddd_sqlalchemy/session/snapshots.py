@@ -27,7 +27,7 @@ from sqlalchemy.orm import (
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.invariants import invariants_of
-from pragmatic_ddd_sqlalchemy.backends.selection import BACKENDS
+from pragmatic_ddd_sqlalchemy.backends.selection import DIALECT_NAMES
 from pragmatic_ddd_sqlalchemy.column_types.enum_value import EnumValueType
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
 from pragmatic_ddd_sqlalchemy.column_types.utc_instant import UtcInstantType
@@ -389,7 +389,7 @@ def _implementations(decorator: sa.TypeDecorator[Any]) -> list[sa.types.TypeEngi
     implementations = [decorator.impl_instance]
     if type(decorator).load_dialect_impl is sa.TypeDecorator.load_dialect_impl:
         return implementations
-    for name in [name for backend in BACKENDS for name in backend.names]:
+    for name in DIALECT_NAMES:
         with contextlib.suppress(Exception):  # it may not support that database
             implementations.append(decorator.load_dialect_impl(registry.load(name)()))
     return implementations

@@ -4,3 +4,7 @@
 
     broker or outbox ──▶ intake ──▶ IDeliveryStore ◀──▶ scheduler ──▶ buffer ──▶ processing
 """
+
+from pragmatic_ddd import _lazy_exports
+
+_lazy_exports.expose_submodules(__name__)

@@ -1,5 +1,6 @@
 """What ``doctor`` asks a database about its settings, users and sessions."""
 
+import datetime as dt
 from abc import abstractmethod
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
@@ -8,6 +9,8 @@ from typing import NamedTuple, Protocol
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Problem, warning
+
+LONG_TRANSACTION = dt.timedelta(minutes=5)
 
 
 class OpenTransaction(NamedTuple):

@@ -42,10 +42,6 @@ class ISyntax(Protocol):
         """Return the condition that a column is in the list that a parameter holds."""
         return column.in_(sa.bindparam(parameter))
 
-    def force_index(self, query: SelectT, table: sa.Table, index: str) -> SelectT:
-        """Add a hint that only this database receives, if its planner needs one."""
-        return query
-
     @abstractmethod
     def indexed(self, index: str) -> str:
         """Return the table with its alias, read by an index, or by the primary key if empty."""

@@ -4,12 +4,14 @@ import contextlib
 import re
 from abc import abstractmethod
 from contextlib import AbstractContextManager
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.durable.calls import HandlerCall
+
+if TYPE_CHECKING:  # the column types import this module, and must not load the relay
+    from pragmatic_ddd.application.durable.calls import HandlerCall
 
 COMMENTS = r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
 _COMMIT = re.compile(rf"{COMMENTS}(?:COMMIT|END)\b", re.IGNORECASE | re.DOTALL)
@@ -107,7 +109,7 @@ class ITransactionRules(Protocol):
         return contextlib.nullcontext()
 
     def track_statements(
-        self, connection: sa.Connection, call: HandlerCall
+        self, connection: sa.Connection, call: "HandlerCall"
     ) -> IRunningStatements | None:
         """Return a tracker for a handler's connection, unless closing its socket is enough."""
         return None

@@ -7,7 +7,6 @@ from pragmatic_ddd_sqlalchemy.backends.mysql.cdc import cdc_sql
 from pragmatic_ddd_sqlalchemy.backends.mysql.connections import MySqlConnections
 from pragmatic_ddd_sqlalchemy.backends.mysql.deliveries import MySqlDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.mysql.doctor import MySqlChecks
-from pragmatic_ddd_sqlalchemy.backends.mysql.errors import causes_of
 from pragmatic_ddd_sqlalchemy.backends.mysql.inboxes import INBOXES
 from pragmatic_ddd_sqlalchemy.backends.mysql.operations import MySqlOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import MySqlDialect
@@ -20,11 +19,10 @@ from pragmatic_ddd_sqlalchemy.backends.mysql.transactions import MySqlTransactio
 from pragmatic_ddd_sqlalchemy.backends.mysql.user_columns import MySqlUserColumns
 
 MYSQL = Backend(
-    names=("mysql", "mariadb"),
+    name="mysql",
     syntax=MySqlSyntax(),
     outbox=MySqlDialect.for_table,
     cdc=cdc_sql,
-    causes_of=causes_of,
     connections=MySqlConnections(),
     server=MySqlServer(),
     transactions=MySqlTransactionRules(),

@@ -4,13 +4,11 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import (
     ISyntax,
-    SelectT,
     joined,
     key_columns,
     listed,
     typed,
 )
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 from pragmatic_ddd_sqlalchemy.tables import dialect_named
 
 
@@ -21,11 +19,6 @@ class MySqlSyntax(ISyntax):
     for_update = "FOR UPDATE"
     # MySQL cannot lock a JSON_TABLE and needs OF. MariaDB lacks OF and ignores this comment.
     skip_locked = "FOR UPDATE /*!80001 OF t */ SKIP LOCKED"
-
-    def force_index(self, query: SelectT, table: sa.Table, index: str) -> SelectT:
-        for name in MYSQL:
-            query = query.with_hint(table, f"FORCE INDEX ({index})", name)
-        return query
 
     def indexed(self, index: str) -> str:
         return f"{{table}} AS t FORCE INDEX ({index or 'PRIMARY'})"

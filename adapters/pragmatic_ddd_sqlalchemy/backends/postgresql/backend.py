@@ -7,7 +7,6 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql.cdc import cdc_sql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.connections import PostgreSqlConnections
 from pragmatic_ddd_sqlalchemy.backends.postgresql.deliveries import PostgreSqlDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.doctor import PostgreSqlChecks
-from pragmatic_ddd_sqlalchemy.backends.postgresql.errors import causes_of
 from pragmatic_ddd_sqlalchemy.backends.postgresql.inboxes import INBOXES
 from pragmatic_ddd_sqlalchemy.backends.postgresql.notifications import PostgreSqlNotifications
 from pragmatic_ddd_sqlalchemy.backends.postgresql.operations import PostgreSqlOperationsSql
@@ -21,11 +20,10 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql.transactions import PostgreSql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.user_columns import PostgreSqlUserColumns
 
 POSTGRESQL = Backend(
-    names=("postgresql",),
+    name="postgresql",
     syntax=PostgreSqlSyntax(),
     outbox=PostgreSqlDialect.for_table,
     cdc=cdc_sql,
-    causes_of=causes_of,
     connections=PostgreSqlConnections(),
     server=PostgreSqlServer(),
     transactions=PostgreSqlTransactionRules(),

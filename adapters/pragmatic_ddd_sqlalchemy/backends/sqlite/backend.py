@@ -6,7 +6,6 @@ from pragmatic_ddd_sqlalchemy.backends.sqlite.catalog import SqliteCatalog
 from pragmatic_ddd_sqlalchemy.backends.sqlite.connections import SqliteConnections
 from pragmatic_ddd_sqlalchemy.backends.sqlite.deliveries import SqliteDeliverySql
 from pragmatic_ddd_sqlalchemy.backends.sqlite.doctor import SqliteChecks
-from pragmatic_ddd_sqlalchemy.backends.sqlite.errors import causes_of
 from pragmatic_ddd_sqlalchemy.backends.sqlite.inboxes import INBOXES
 from pragmatic_ddd_sqlalchemy.backends.sqlite.operations import SqliteOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.sqlite.outbox import SqliteDialect
@@ -17,11 +16,10 @@ from pragmatic_ddd_sqlalchemy.backends.sqlite.transactions import SqliteTransact
 from pragmatic_ddd_sqlalchemy.backends.sqlite.user_columns import SqliteUserColumns
 
 SQLITE = Backend(
-    names=("sqlite",),
+    name="sqlite",
     syntax=SqliteSyntax(),
     outbox=SqliteDialect.for_table,
     cdc=None,
-    causes_of=causes_of,
     connections=SqliteConnections(),
     server=None,
     transactions=SqliteTransactionRules(),

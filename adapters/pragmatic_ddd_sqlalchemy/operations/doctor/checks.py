@@ -25,7 +25,7 @@ from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd.ports import IOutboxStore, OutboxMode, PublishPath
-from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IDatabaseChecks
+from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import LONG_TRANSACTION, IDatabaseChecks
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import read_only
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
@@ -56,8 +56,6 @@ from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 T = TypeVar("T")
 Check = Callable[[], Iterable[Problem]]
-
-LONG_TRANSACTION = dt.timedelta(minutes=5)
 
 CHECKS = (
     *("schema", "grants", "isolation", "long-transactions", "relay", "retries", "dead-letters"),

@@ -1,0 +1,112 @@
+"""The programs of ``test_imports.py``."""
+
+import datetime as dt
+import functools
+import importlib
+import os
+import sys
+import typing
+from pathlib import Path
+from unittest import mock
+
+
+def _own_modules():
+    names = {module.__name__ for module in list(sys.modules.values()) if module}
+    return {name for name in names if name.startswith("pragmatic_ddd")}
+
+
+def import_for_models():
+    from pragmatic_ddd_app import AggregateRoot, DomainEvent  # noqa: F401
+
+    assert "pragmatic_ddd_sqlalchemy.alembic_detection" in sys.modules
+    assert "pragmatic_ddd_sqlalchemy.entity_defaults" in sys.modules
+    from pragmatic_ddd_app import Versioned  # noqa: F401
+
+    assert len(_own_modules()) <= 80, len(_own_modules())
+    from pragmatic_ddd_app import ExactDecimalType, map_aggregate  # noqa: F401
+
+    assert len(_own_modules()) <= 160, len(_own_modules())
+
+
+def handle_a_job_and_an_event(url):
+    import sqlalchemy as sa
+    from sqlalchemy import orm
+
+    from pragmatic_ddd_app import (
+        AggregateRoot,
+        Application,
+        DomainEvent,
+        Job,
+        Router,
+        Versioned,
+        enqueue,
+    )
+
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Order(Base, Versioned, AggregateRoot, name="imports.order"):
+        __tablename__ = "orders"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+    class PlaceOrder(Job, name="imports.place-order"):
+        pass
+
+    class OrderPlaced(DomainEvent, name="imports.order-placed"):
+        pass
+
+    router = Router()
+    handled = []
+
+    @router.subscriber("orders")
+    def place(job: PlaceOrder, session: orm.Session):
+        order = Order(id=1)
+        order.collect_event(OrderPlaced(aggregate_id="1"))
+        session.add(order)
+
+    @router.subscriber("mail")
+    def confirm(event: OrderPlaced):
+        handled.append(event)
+
+    def request_order(job: PlaceOrder, session: orm.Session):
+        enqueue(session, job)
+
+    engine = sa.create_engine(url)
+    app = Application.service("shop", engine, metadata=Base.metadata, routers=[router])
+    loaded = _own_modules()
+    Base.metadata.create_all(engine)
+    with app:
+        app.execute(request_order, PlaceOrder())
+        assert app.wait_until_idle(dt.timedelta(seconds=50))
+
+    assert handled
+    assert _own_modules() == loaded, _own_modules() - loaded
+    assert len(loaded) <= 560, len(loaded)
+    unused = ("mysql.backend", "postgresql.backend", "doctor.checks", "job_operations", ".timeline")
+    assert not [name for name in loaded if name.endswith(unused)]
+    for method in (Application.run_checks, Application.jobs.func):
+        assert typing.get_type_hints(method)
+
+
+def import_without_sources():
+    with mock.patch.object(Path, "read_bytes", side_effect=FileNotFoundError):
+        import pragmatic_ddd_app
+
+    assert set(pragmatic_ddd_app.__all__) <= set(vars(pragmatic_ddd_app))
+
+
+def read_as_attributes(modules):
+    for module in modules:
+        package, *attributes = module.split(".")
+        functools.reduce(getattr, attributes, importlib.import_module(package))
+
+
+def import_each_first(modules):
+    # The forks share the packages that every module loads, but nothing that is deferred.
+    importlib.import_module("pragmatic_ddd_app")
+    for module in modules:
+        for load in (importlib.import_module, lambda name: read_as_attributes([name])):
+            if os.fork() == 0:
+                load(module)
+                os._exit(0)
+            assert os.wait()[1] == 0, module
