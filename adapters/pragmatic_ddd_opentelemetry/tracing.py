@@ -49,6 +49,9 @@ class Tracing:
             check_type("provider", provider, TracerProvider)
         self._spans = Spans(provider)
 
+    def _has_provider(self) -> bool:
+        return self._spans.tracer() is not None
+
     def headers(self, headers: HeaderSource = dict) -> HeaderSource:
         """Return a function for ``EventEncoding(headers=...)`` that adds the trace context.
 

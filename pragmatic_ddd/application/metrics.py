@@ -45,6 +45,11 @@ def report_confirmed(
         _call_optional(metrics, "sends_confirmed", confirmed, path)
 
 
+def wants_confirmed(metrics: IEventMetrics) -> bool:
+    """Return whether ``report_confirmed`` has any effect."""
+    return callable(getattr(type(metrics), "sends_confirmed", None))
+
+
 def report_round(metrics: IEventMetrics) -> None:
     """Call ``relay_round_finished`` if the class of ``metrics`` defines it."""
     _call_optional(metrics, "relay_round_finished")

@@ -3,6 +3,7 @@
 import functools
 import logging
 from collections.abc import Callable, Collection, Sequence
+from typing import cast
 
 import attrs
 
@@ -14,6 +15,7 @@ from pragmatic_ddd.application.durable.monitor import DeliveryMonitor
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.rate_limiter import RateLimiter
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
+from pragmatic_ddd.application.outbox.relay import OutboxRelay
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -22,6 +24,7 @@ from pragmatic_ddd_app.handlers.durable import DurableHandlers
 from pragmatic_ddd_app.handlers.table_ownership import TableOwnership
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_app.runtime.copier import Copier
 from pragmatic_ddd_app.runtime.job_origins import JobOrigins
 from pragmatic_ddd_app.runtime.read_model_loop import ReadModelLoop
 from pragmatic_ddd_app.wiring.messaging import ConsumerConfig
@@ -64,6 +67,7 @@ class DurableRuntime:
     ) -> None:
         messaging = wiring.messaging
         config = setup.config
+        self._wiring = wiring
         self.store = SqlAlchemyDeliveryStore(
             transactions,
             setup.tables,
@@ -140,6 +144,25 @@ class DurableRuntime:
             self._register_read_model(model)
         if self._registrations:
             self.store.register(self._registrations)
+
+    def let_database_copy(self, relay: OutboxRelay) -> None:
+        """Have the relay bypass the event manager, if the database and the store allow it."""
+        wiring = self._wiring
+        # A custom store expects to see each event in its own methods.
+        is_custom = type(wiring.store) is not SqlAlchemyOutboxStore
+        if is_custom or _overrides_mark_sent(wiring.store):
+            return
+        if wiring.sends and self.store.can_copy:
+            relay._copy_with(  # noqa: SLF001
+                lambda outbox: Copier(
+                    outbox=cast("SqlAlchemyOutboxStore", outbox),
+                    wake_relay=relay.wake,
+                    deliveries=self.store,
+                    scheduler=self.scheduler,
+                    retention=self.monitor.retention,
+                    is_tracing=wiring.is_tracing,
+                )
+            )
 
     def start(self) -> None:
         """Start handling. The event manager must be running, because handlers may broadcast."""

@@ -263,9 +263,7 @@ class Runtime:
         stack.enter_context(notifying(self._wiring.store, self._roles, self._excluded, scheduler))
         if not self._roles:
             return
-        relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
-        if "write" not in self._roles:  # a relay would compete with the eager publisher
-            self._poll_sooner_after_events(relay)
+        relay = self._new_relay()
         stack.callback(self._wiring.notifier.request_blocks.note_shutdown, self._has_left_work)
         self.manager.start()
         stack.callback(self.manager.shutdown)
@@ -289,6 +287,14 @@ class Runtime:
         if self.timers is not None:
             stack.callback(self.timers.shutdown)
             self.timers.start()
+
+    def _new_relay(self) -> OutboxRelay:
+        relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
+        if "write" not in self._roles:  # a relay would compete with the eager publisher
+            self._poll_sooner_after_events(relay)
+        if self.durable is not None:
+            self.durable.let_database_copy(relay)
+        return relay
 
     def _poll_sooner_after_events(self, relay: OutboxRelay) -> None:
         """Shorten the polls through which a worker learns of other processes' events."""

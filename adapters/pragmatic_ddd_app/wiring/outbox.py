@@ -145,6 +145,10 @@ class Wiring:
         archive = self.store.archive if "relay" in roles else None
         return [one for one in (self.store.table, places, archive) if one is not None]
 
+    def is_tracing(self) -> bool:
+        """Return whether spans are recorded. The global provider can be set at any time."""
+        return self._tracing is not None and self._tracing._has_provider()  # noqa: SLF001
+
     def traced(self, manager: IEventManager) -> IEventManager:
         """Return an event manager that adds spans, if tracing is on."""
         return manager if self._tracing is None else self._tracing.event_manager(manager)

@@ -24,8 +24,10 @@ from pragmatic_ddd.ports.deliveries import (
     Stored,
     SubscriberBacklog,
 )
+from pragmatic_ddd.ports.outbox_copy import Copied, CopyRequest
 from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
     IClaimStatement,
+    ICopyStatement,
     IShortStore,
     IStoreStatement,
     Polled,
@@ -162,6 +164,27 @@ class SqlAlchemyDeliveryStore:
         return self._append(
             connection, self._subscriptions.read(connection), events, ()
         ).subscribers
+
+    @property
+    def can_copy(self) -> bool:
+        """Whether the database can copy outbox rows to their deliveries."""
+        return self._shortcuts.copy is not None
+
+    def copy_in(
+        self,
+        connection: sa.Connection,
+        request: CopyRequest,
+        claims: Sequence[ClaimRequest],
+        retention: dt.timedelta,
+    ) -> Copied | None:
+        """Like ``store_and_claim`` for due outbox rows, or ``None`` if no shortcut applies."""
+        statement = self._shortcuts.copy
+        if statement is None or not _supports(statement, claims):
+            return None
+        now = self._subscriptions.estimated_now()
+        return statement.copy(
+            connection, request, claims, declared=self._declared, now=now, retention=retention
+        )
 
     def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:
         claims: dict[str, Claim] = {}
@@ -480,7 +503,9 @@ class SqlAlchemyDeliveryStore:
                     raise
 
 
-def _supports(shortcut: IStoreStatement | IShortStore, requests: Sequence[ClaimRequest]) -> bool:
+def _supports(
+    shortcut: IStoreStatement | IShortStore | ICopyStatement, requests: Sequence[ClaimRequest]
+) -> bool:
     return all(sets_only(request, shortcut.store_fields) for request in requests)
 
 

@@ -141,9 +141,7 @@ class NewRows:
             for registration in registrations
             if registration.subscriber == request.subscriber and not registration.delay
         }
-        independent = {name for name, depends_on in request.dependencies.items() if not depends_on}
-        # Only a separate claim skips superseded events.
-        return (undelayed & independent).difference(request.latest_only)
+        return undelayed & claimable_on_insert(request)
 
     def _claimed(self, key: str, row_ids: Mapping[str, int]) -> ClaimedQueue:
         queue = self.queues[key]
@@ -161,6 +159,13 @@ class NewRows:
                 for row in self.by_queue[key][: queue["claimed"]]
             ],
         )
+
+
+def claimable_on_insert(request: ClaimRequest) -> set[str]:
+    """Return the event names that need no separate claim, unless they have a delay."""
+    independent = {name for name, depends_on in request.dependencies.items() if not depends_on}
+    # Only a separate claim skips superseded events.
+    return independent.difference(request.latest_only)
 
 
 def _characters(row: NewDelivery) -> int:

@@ -21,6 +21,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ClaimLostError, SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
@@ -87,6 +88,7 @@ class Loader:
         request = self.transactions.write(self._take_lease)
         if request is None:
             return False
+        self._wait_for_running_stores()
         while not self.transactions.write(self._note_if_idle):
             self._sleep(_POLL_SECONDS)
         with contextlib.closing(Snapshot()) as snapshot:
@@ -151,6 +153,22 @@ class Loader:
         if not group.is_paused(self.model.name):  # the tools of release 0.3 do not prevent it
             raise ClaimLostError("the subscriber has been resumed")
         return group.now
+
+    def _wait_for_running_stores(self) -> None:
+        """Wait for the statements that may have read the subscriptions before this one existed.
+
+        Such a statement stores nothing for the read model. Until it commits, its outbox rows look
+        as if they were still to be sent, so the history would leave them out too.
+        """
+
+        def find_writers(connection: sa.Connection) -> set[str]:
+            read_models = backend_of(connection.dialect).read_models
+            return read_models.writers_of(self.model.durable.queues, connection)
+
+        running = self.transactions.read(find_writers)
+        while running:
+            self._sleep(_POLL_SECONDS)
+            running &= self.transactions.read(find_writers)
 
     def _note_if_idle(self, connection: sa.Connection) -> bool:
         self._idle_since = self._lock(connection)

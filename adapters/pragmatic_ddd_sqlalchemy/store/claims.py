@@ -36,6 +36,7 @@ import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter, itemgetter
+from typing import TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -54,6 +55,8 @@ from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.store.head_start import RetryHeadStart
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
+
+T = TypeVar("T")
 
 _logger = logging.getLogger(__name__)
 
@@ -179,9 +182,26 @@ class Claimer:
             raise
         return [claimed] if count else []
 
+    def copy_due(self, statement: Callable[[sa.Connection], T]) -> T | None:
+        """Run a statement in place of a claim, unless a failed claim must be released first."""
+        if self._in_doubt:
+            return None
+        with self.outages.watching():
+            return self.transactions.single(statement, otherwise=self.transactions.write)
+
+    def has_due_rows(self) -> bool:
+        """Return whether any row is due, even a blocked one, or a failed claim may hold one."""
+        find_due = self.dialect.find_due
+        if find_due is None or self._in_doubt:
+            return True
+        with self.outages.watching():
+            return self.transactions.single(
+                lambda connection: find_due.execute(connection).scalar() is not None,
+                otherwise=self.transactions.write,
+            )
+
     def _is_idle(self, confirmed: str) -> bool:
         """Return whether one statement has shown that a claim would find nothing."""
-        find_due = self.dialect.find_due
         transactions = self.transactions
         if not transactions.backend.transactions.has_concurrent_writers and not self._in_doubt:
             # Even an empty claim would lock the whole database. The query alone locks nothing.
@@ -191,13 +211,7 @@ class Claimer:
                 return not transactions.read(
                     lambda connection: claimable.execute(connection, parameters).all()
                 )
-        if self._expects_rows or self._in_doubt or not (find_due and transactions.can_autocommit):
-            return False
-        with self.outages.watching():
-            return transactions.single(
-                lambda connection: find_due.execute(connection).scalar() is None,
-                otherwise=transactions.write,
-            )
+        return not self._expects_rows and transactions.can_autocommit and not self.has_due_rows()
 
     def _terminate_suspended(self, connection: sa.Connection) -> None:
         """After an empty claim, end the frozen transactions that may have locked due rows."""

@@ -12,6 +12,7 @@ from pragmatic_ddd.application.arguments import check_count, check_type, of_type
 from pragmatic_ddd.application.outbox.config import checked_mode
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports.outbox_copy import Copied
 from pragmatic_ddd.ports.outbox_message import (
     Backlog,
     ClaimedMessage,
@@ -287,6 +288,17 @@ class SqlAlchemyOutboxStore:
             return []
         self.check_may_send()
         return self._claimer.claim(ids, lease.total_seconds())
+
+    def _has_due_rows(self) -> bool:
+        self.check_may_send()
+        return self._claimer.has_due_rows()
+
+    def _copy_due(self, statement: Callable[[sa.Connection], Copied | None]) -> Copied | None:
+        """Run a delivery store's copy statement, under the conditions of a claim."""
+        if self.mode is not OutboxMode.RELAY:
+            return None
+        self.check_may_send()
+        return self._claimer.copy_due(statement)
 
     def _claim_lone(
         self, stored: StoredMessage, *, lease: dt.timedelta

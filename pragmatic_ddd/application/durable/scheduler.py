@@ -9,7 +9,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from weakref import WeakSet
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
@@ -38,6 +38,7 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryResult,
     DeliveryStatus,
 )
+from pragmatic_ddd.ports.outbox_copy import Copied
 
 _logger = logging.getLogger(__name__)
 
@@ -49,6 +50,8 @@ _RELEASE_SECONDS = 3.0
 _MAX_OVERTAKING_SECONDS = 0.1
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=2))
 _LOCK_BACKOFF = Backoff(base=dt.timedelta(milliseconds=5), cap=dt.timedelta(milliseconds=500))
+
+_Accept = Callable[[Sequence[ClaimedQueue], Collection[str], int], None]
 
 
 class DeliveryScheduler:
@@ -90,6 +93,7 @@ class DeliveryScheduler:
         # When each subscriber's next claim is or became due. It is zero while there is a backlog.
         self._claim_at = dict.fromkeys(self._buffers, 0.0)
         self._with_backlog: set[str] = set()  # as of each subscriber's last claim
+        self._on_supply_end: dict[str, Callable[[], None]] = {}
         self._poll_at = 0.0
         self._poll_interval = PollInterval(config.poll_interval)
         # ``submit`` claims queues in another thread without waking this one. If this thread slept
@@ -197,24 +201,40 @@ class DeliveryScheduler:
         Returns:
             The event names that have a subscriber.
         """
-        with contextlib.ExitStack() as stack:
-            requests: list[ClaimRequest] = []
-            # Two callers would see the same idle workers, and claim twice as much as can start.
-            if self._claiming_on_insert.acquire(blocking=False):
-                stack.callback(self._claiming_on_insert.release)
-                requests = self._requests_on_insert(events)
-            # While this call stores, another may append an event to one of its queues and call
-            # ``wake``, which replaces the set. These queues then go to the discarded set, so their
-            # release is not deferred, and that event does not wait for a tick.
-            deferrable = self._deferrable
+        event_types = {event.message.event_type for event in events}
+        with self._inserting(event_types) as (requests, accept):
             stored = self._store.store_and_claim(events, requests)
             names = {name for names in stored.subscribers.values() for name in names}
-            deferrable.update(stored.queues)
-            self._hand_over(stored.queues)
-            unclaimed = names.difference(stored.supplied)
-            self._offer_to_other_workers(unclaimed, len(events))
-            self.wake(unclaimed)
+            accept(stored.queues, names.difference(stored.supplied), len(events))
         return stored.subscribers.keys()
+
+    def submit_copy(self, copy: Callable[[Sequence[ClaimRequest]], Copied | None]) -> Copied | None:
+        """Like ``submit``, for a function that stores the outbox's due rows."""
+        with self._inserting(None) as (requests, accept):
+            try:
+                copied = copy(requests)
+            except PragmaticError:
+                self.wake(self._buffers)  # it may have committed, and then nothing repeats it
+                raise
+            if copied is not None and copied.event_types:
+                accept(copied.queues, copied.waiting, len(copied.event_types))
+        return copied
+
+    def are_supplied(self, subscribers: Collection[str], on_end: Callable[[], None]) -> bool:
+        """Return whether further deliveries could only wait here, for each of these subscribers.
+
+        ``on_end`` is called once a claim finds that one has no more, or at the shutdown.
+        """
+        # Set before the check, because the last claim may end in between.
+        self._on_supply_end = dict.fromkeys(subscribers, on_end)
+        now = time.monotonic()
+        return bool(subscribers) and all(
+            (buffer := self._buffers.get(name)) is not None
+            and buffer.is_in_arrival_order
+            and self._may_start_calls(buffer)
+            and self._claim_due_at(name) <= now
+            for name in subscribers
+        )
 
     def running(self) -> dict[Item, float]:
         """Return the first item and the monotonic start time of each running batch."""
@@ -262,8 +282,9 @@ class DeliveryScheduler:
     def shutdown(self) -> None:
         """Let running handlers finish, and release the other deliveries. Idempotent."""
         self._shutdown.begin()
-        for buffer in self._buffers.values():
+        for name, buffer in self._buffers.items():
             buffer.expire(close=True)
+            self._end_supply(name)
         self._wake_up.notify()
         # If a handler shuts the application down, the thread is waiting for that very handler.
         if not self._processor.is_in_handler:
@@ -291,14 +312,37 @@ class DeliveryScheduler:
     def _demand(self, buffer: ClaimBuffer) -> int:
         return buffer.demand() if self._may_start_calls(buffer) else 0
 
-    def _requests_on_insert(self, events: Sequence[ReceivedEvent]) -> list[ClaimRequest]:
+    @contextlib.contextmanager
+    def _inserting(
+        self, event_types: set[str] | None
+    ) -> Iterator[tuple[Sequence[ClaimRequest], _Accept]]:
+        """Yield what may be claimed on insert, and the function that takes the result."""
+        # While this caller stores, another may append an event to one of its queues and call
+        # ``wake``, which replaces the set. These queues then go to the discarded set, so their
+        # release is not deferred, and that event does not wait for a tick.
+        deferrable = self._deferrable
+
+        def accept(queues: Sequence[ClaimedQueue], waiting: Collection[str], count: int) -> None:
+            deferrable.update(queues)
+            self._hand_over(queues)
+            self._offer_to_other_workers(waiting, count)
+            self.wake(waiting)
+
+        # Two callers would see the same idle workers, and claim twice as much as can start.
+        may_claim = self._claiming_on_insert.acquire(blocking=False)
+        try:
+            yield self._requests_on_insert(event_types) if may_claim else [], accept
+        finally:
+            if may_claim:
+                self._claiming_on_insert.release()
+
+    def _requests_on_insert(self, event_types: set[str] | None) -> list[ClaimRequest]:
         if not self.is_alive or self._failures or self._is_stopping:
             return []
-        event_types = {event.message.event_type for event in events}
         return [
             buffer.subscriber.request(limit)
             for name, buffer in self._buffers.items()
-            if not event_types.isdisjoint(buffer.subscriber.handlers)
+            if (event_types is None or not event_types.isdisjoint(buffer.subscriber.handlers))
             and (limit := self._limit_on_insert(buffer))
         ]
 
@@ -477,6 +521,11 @@ class DeliveryScheduler:
         self._with_backlog.discard(name)
         if had_backlog:
             self.on_backlog_end()
+        self._end_supply(name)
+
+    def _end_supply(self, name: str) -> None:
+        if (on_end := self._on_supply_end.pop(name, None)) is not None:
+            on_end()
 
     def _start_workers(self, buffer: ClaimBuffer) -> None:
         subscriber = buffer.subscriber

@@ -182,6 +182,12 @@ def relay(context: Context) -> None:
     context.process.send(is_eager=False)
 
 
+def copy(context: Context) -> None:
+    """Let the database copy outbox rows to their deliveries, and relay those that it leaves."""
+    if not context.process.copy_due_rows():
+        relay(context)
+
+
 def fire(context: Context) -> None:
     context.process.fire_timers()
 

@@ -92,6 +92,12 @@ def sent(context: Context) -> None:
     op.send(context)
 
 
+def sent_and_unsent(context: Context) -> None:
+    """The owner holds a queue whose next event waits in the outbox."""
+    sent(context)
+    unsent(context)
+
+
 def timer_due(context: Context) -> None:
     number = context.ledger.next_number()
     context.owner.set_timer(number, dt.timedelta())
@@ -116,6 +122,11 @@ def rebuilding_idle(context: Context) -> None:
     sent(context)
     op.finish(context)
     op.rebuild(context)
+
+
+def rebuilding_unsent(context: Context) -> None:
+    rebuilding_idle(context)
+    unsent(context)
 
 
 def stopped(context: Context) -> None:
@@ -153,7 +164,7 @@ _OF_FAIR_LINES = (op.store, op.work, op.skip)
 _OF_OWNER = (op.finish, op.fail)
 _OF_LATE_SUCCESS = (op.succeed_late, op.redeliver, op.work, op.skip)
 _OF_SHARED_MARKS = (op.succeed_together, *_OF_ANYONE)
-_SENDERS = (op.publish, op.publish_unclaimed, op.relay)
+_SENDERS = (op.publish, op.publish_unclaimed, op.relay, op.copy)
 _OF_READ_MODELS = (op.load, op.rebuild, op.publish, op.work, op.finish, op.erase)
 
 GROUPS = (
@@ -183,6 +194,9 @@ GROUPS = (
     Group(_OUTBOX, send_expired, (*_SENDERS, op.send)),
     Group(_OUTBOX, sent, (*_SENDERS, op.work, op.finish, op.fail), focus=_SENDERS),
     Group(["dependent"], sent, (op.publish, op.work, op.finish), focus=_SENDERS),
+    Group(_QUEUES, sent_and_unsent, (op.copy, op.work, op.skip, *_OF_OWNER), focus=(op.copy,)),
+    Group(["plain"], sent_and_unsent, (op.copy, op.erase), focus=(op.copy,)),
+    Group(["read_model"], rebuilding_unsent, (op.copy, op.load), focus=(op.copy,)),
     # Not with an expired claim: an erasure relies on a sender to respect its deadline.
     Group(["plain"], unsent, (*_SENDERS, op.erase), focus=(op.erase,)),
     Group(["plain"], sending, (op.send, op.erase), focus=(op.send,)),
@@ -220,5 +234,7 @@ def all_scenarios(database: str) -> Iterator[Scenario]:
         for setup in group.setups:
             for pair in itertools.product(group.operations, repeat=2):
                 is_wanted = not group.focus or not set(pair).isdisjoint(group.focus)
+                if op.copy in pair and database != "postgresql":
+                    continue
                 if is_wanted and not OWNER_OPERATIONS.issuperset(pair):
                     yield Scenario(database, setup, group.state, *pair)

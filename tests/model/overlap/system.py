@@ -17,6 +17,7 @@ from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import ClaimedQueue, ClaimRequest
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim
+from pragmatic_ddd.ports.outbox_copy import CopyRequest
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange, TimerKind
 from pragmatic_ddd_app import Application
@@ -80,7 +81,7 @@ def sleeping_passes_the_turn() -> Iterator[None]:
 
 def message_id_of(number: int) -> str:
     """A UUIDv7, like a generated id."""
-    return f"00000000-0000-7000-8000-{number:012}"
+    return f"00000000-0001-7000-8000-{number:012}"
 
 
 def number_of(message_id: str) -> int:
@@ -182,6 +183,18 @@ class Process:
         claimed = self.app.store.claim_pending(batch_size=_BATCH_SIZE, lease=LEASE)
         self.messages += claimed
         return bool(claimed)
+
+    def copy_due_rows(self) -> bool:
+        """Let the database copy outbox rows, and return whether no claim has to follow."""
+        statement = functools.partial(
+            self.store.copy_in,
+            request=CopyRequest(limit=_BATCH_SIZE, max_bytes=100_000),
+            claims=self._requests(),
+            retention=dt.timedelta.max,  # the ids are from 1970
+        )
+        copied = self.app.store._copy_due(statement)
+        self.queues += copied.queues
+        return not copied.needs_claim
 
     def send(self, *, is_eager: bool) -> None:
         """Store the claimed outbox rows for the subscribers, and mark them as sent.

@@ -36,6 +36,10 @@ class IReadModelSql(Protocol):
         """Make statements fail instead of leaving out the rows that a security policy hides."""
         return contextlib.nullcontext()
 
+    def writers_of(self, table: sa.Table, connection: sa.Connection) -> set[str]:
+        """Identify the open transactions that write to a table, if the database lists them."""
+        return set()
+
     def id_increment(self, connection: sa.Connection) -> int:
         """Return the difference between two consecutive ids that the database generates."""
         return 1

@@ -24,6 +24,7 @@ from pragmatic_ddd.ports.deliveries import (
     Stored,
 )
 from pragmatic_ddd.ports.outbox_claim import OutboxClaim
+from pragmatic_ddd.ports.outbox_copy import Copied, CopyRequest
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.late_events import ReservedQueue
@@ -106,6 +107,24 @@ class IShortStore(Protocol):
     ) -> Stored | None: ...
 
 
+class ICopyStatement(Protocol):
+    """Stores due outbox rows for their subscribers and marks them as sent, in one statement."""
+
+    store_fields: frozenset[str]  # of a ClaimRequest
+
+    def copy(
+        self,
+        connection: sa.Connection,
+        request: CopyRequest,
+        claims: Sequence[ClaimRequest],
+        *,
+        declared: Collection[tuple[str, str]],
+        now: dt.datetime,
+        retention: dt.timedelta,
+    ) -> Copied:
+        """It leaves the events for which a ``declared`` subscriber and name have no row."""
+
+
 class IClaimStatement(Protocol):
     """Claims without a transaction, so the server may commit a claim whose response is lost."""
 
@@ -162,6 +181,7 @@ class DeliveryShortcuts:
 
     store: IStoreStatement | None = None
     store_in_transaction: IShortStore | None = None
+    copy: ICopyStatement | None = None
     claim: IClaimStatement | None = None
     complete: ICompleteStatement | None = None
     release: IReleaseStatement | None = None

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.read_models import IReadModelSql
+from pragmatic_ddd_sqlalchemy.sql import Sql
 
 _CATALOG_NAME = """
 SELECT CAST(to_regclass(
@@ -20,6 +21,13 @@ _SCHEMA_IN_SEARCH_PATH = sa.text("""
 SELECT n.nspname FROM pg_class AS t JOIN pg_namespace AS n ON n.oid = t.relnamespace
 WHERE t.oid = to_regclass(quote_ident(CAST(:name AS text)))
 """)
+# A statement gets this lock before its snapshot.
+_WRITERS = """
+SELECT virtualtransaction FROM pg_locks
+WHERE relation = CAST(CAST(pg_typeof(CAST(NULL AS {table})) AS text) AS regclass)
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND mode = 'RowExclusiveLock'
+"""
 
 
 class PostgreSqlReadModelSql(IReadModelSql):
@@ -35,6 +43,9 @@ class PostgreSqlReadModelSql(IReadModelSql):
     def delete_together(self, deletes: Sequence[sa.Delete], connection: sa.Connection) -> None:
         first, *others = deletes
         connection.execute(first.add_cte(*(delete.cte() for delete in others)))
+
+    def writers_of(self, table: sa.Table, connection: sa.Connection) -> set[str]:
+        return set(Sql(_WRITERS, table).execute(connection).scalars())
 
     @contextlib.contextmanager
     def rejecting_hidden_rows(self, connection: sa.Connection) -> Iterator[None]:

@@ -34,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
     StoreParts,
 )
 from pragmatic_ddd_sqlalchemy.backends.postgresql import delivery_sql
+from pragmatic_ddd_sqlalchemy.backends.postgresql.copy_statement import CopyStatement
 from pragmatic_ddd_sqlalchemy.backends.postgresql.deliveries import suspension_marker
 from pragmatic_ddd_sqlalchemy.backends.postgresql.doubtful_claims import DoubtfulClaims
 from pragmatic_ddd_sqlalchemy.backends.postgresql.replanned_sql import ReplannedSql
@@ -164,6 +165,16 @@ class SingleStatements:
         self._claim = ReplannedSql[_PollRow](rendered(delivery_sql.CLAIM), named_tables)
         self._complete = ReplannedSql[_CompletedRow](rendered(delivery_sql.COMPLETE), named_tables)
         self._release = ReplannedSql[_ReleaseRow](rendered(delivery_sql.RELEASE), named_tables)
+        self.copy: CopyStatement | None = None
+        if outbox is not None:
+            self.copy = CopyStatement(
+                named_tables,
+                fragments,
+                group=group,
+                lease=lease,
+                in_doubt=self._in_doubt,
+                store_fields=self.store_fields,
+            )
 
     def store(
         self,
@@ -285,7 +296,11 @@ def _for_store(parts: StoreParts) -> DeliveryShortcuts:
         parts.tables, parts.outbox, parts.group, parts.lease, parts.appender
     )
     return DeliveryShortcuts(
-        store=statements, claim=statements, complete=statements, release=statements
+        store=statements,
+        copy=statements.copy,
+        claim=statements,
+        complete=statements,
+        release=statements,
     )
 
 

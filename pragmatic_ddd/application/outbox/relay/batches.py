@@ -139,7 +139,12 @@ class RelayRounds:
         self._record(outcome, self.writer.write)
         return attrs.evolve(done, lost=outcome.lost)
 
-    def next(self) -> RelayRound:
+    @property
+    def has_prefetched(self) -> bool:
+        """Whether the next batch has already been claimed."""
+        return bool(self._prefetcher)
+
+    def next(self, *, may_prefetch: bool = True) -> RelayRound:
         """Run one round, possibly leaving a write and prefetches running in the background.
 
         All earlier results are written before a claim starts, except a fully confirmed batch.
@@ -159,7 +164,7 @@ class RelayRounds:
         if not claimed:
             self.writer.finish()
             return RelayRound()
-        self._prepare_to_send(claimed)
+        self._prepare_to_send(claimed, may_prefetch=may_prefetch)
         done, outcome = self._send(claimed, size, setbacks, may_claim=True)
         self._record(outcome, self.writer.write_in_background)
         self._release_during_outage()
@@ -211,7 +216,7 @@ class RelayRounds:
         if not claimed or not claimed[0].taken_over:  # a taken-over row is always claimed alone
             self._prefetcher.adjust_depth(len(claimed), size)
 
-    def _prepare_to_send(self, claimed: list[ClaimedMessage]) -> None:
+    def _prepare_to_send(self, claimed: list[ClaimedMessage], *, may_prefetch: bool) -> None:
         """Isolate a taken-over message, or start prefetching. On error, mark the batch untried."""
         try:
             if claimed[0].taken_over:
@@ -219,7 +224,7 @@ class RelayRounds:
                 # so that another crash affects only this message.
                 self._release_prefetched()
                 self.writer.finish()  # including a background write
-            elif self._should_prefetch(claimed):
+            elif may_prefetch and self._should_prefetch(claimed):
                 token = self.writer.confirmed_token
                 self._prefetcher.begin(
                     lambda: self._claim_pending(self.config.batch_size, token),
@@ -495,6 +500,9 @@ class BatchPrefetcher:
     _claims: deque[_Prefetch] = attrs.field(factory=deque, init=False)
     _depth: int = attrs.field(default=_MAX_PREFETCH_DEPTH, init=False)
     _full_in_a_row: int = attrs.field(default=0, init=False)
+
+    def __bool__(self) -> bool:
+        return bool(self._claims)
 
     def begin(self, claim: Claim, *, one_only: bool = False) -> None:
         """Start claims until the number outstanding reaches the prefetch depth."""

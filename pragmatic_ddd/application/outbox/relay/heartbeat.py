@@ -94,7 +94,7 @@ class Heartbeat:
         finally:
             self._progress_at = time.monotonic()
             del calls[call]
-        if name == "claim_pending":
+        if name in ("claim_pending", "_has_due_rows", "_copy_due"):
             self._claim_problem = None
             if self._round_problem == "starting":  # the first round may take long
                 self._round_problem = None

@@ -34,6 +34,7 @@ from pragmatic_ddd.application.outbox.delivery.failure_classification import (
 from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery, delivery_for
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
+from pragmatic_ddd.application.outbox.relay.copying import CopyRounds, ICopier
 from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from pragmatic_ddd.application.polling import PollInterval
@@ -96,6 +97,8 @@ class OutboxRelay:
     _running: threading.RLock = attrs.field(init=False)
     _is_running: bool = attrs.field(init=False)
     _rounds: RelayRounds = attrs.field(init=False)
+    _copies: CopyRounds | None = attrs.field(default=None, init=False, repr=False)
+    _expects_rows: bool = attrs.field(default=False, init=False, repr=False)
     _thread: threading.Thread | None = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -235,6 +238,11 @@ class OutboxRelay:
         self._pace.poll_interval.is_adaptive = True
         self._pace.poll_interval.is_postponed = unless
 
+    def _copy_with(self, new_copier: Callable[[IOutboxStore], ICopier]) -> None:
+        """Let ``run`` bypass the publisher where it can. ``Application`` calls this."""
+        copier = new_copier(self._limited_store)
+        self._copies = CopyRounds(copier=copier, config=self.config, metrics=self.metrics)
+
     def _wait_until_drained(self, since: float, deadline: float) -> bool:
         """Wait for a round that begins at ``since`` or later, and finds nothing to send.
 
@@ -248,6 +256,7 @@ class OutboxRelay:
 
     def wake(self) -> None:
         """End the relay's current sleep. This only reduces latency; polling finds every message."""
+        self._expects_rows = True
         self._wake_up.notify()
 
     def stop(self) -> None:
@@ -312,11 +321,9 @@ class OutboxRelay:
             self._wake_up.clear()
             self._heartbeat.expect_round_in(0.0)
             try:
-                began_at = time.monotonic()
-                done = self._rounds.next()
-                if not done.claimed:
-                    self._drained_at = began_at
-                delay = self._after_round(done)
+                # Only a claim finds the row that has caused an error, and lets the others pass.
+                copies = None if errors.in_a_row else self._available_copies()
+                delay = self._claim_round() if copies is None else self._copy_round(copies)
                 errors.reset()
                 self._heartbeat.round_ended()
             except BaseException as error:  # the thread's outermost frame
@@ -327,10 +334,49 @@ class OutboxRelay:
             self._heartbeat.expect_round_in(delay.total_seconds())
             self._sleep(delay, may_be_woken=not errors.in_a_row)
 
+    def _claim_round(self, *, may_prefetch: bool = True) -> dt.timedelta:
+        """Claim and send a batch, and return the delay until the next round."""
+        began_at = time.monotonic()
+        done = self._rounds.next(may_prefetch=may_prefetch)
+        if not done.claimed:
+            self._drained_at = began_at
+        return self._after_round(done)
+
+    def _available_copies(self) -> CopyRounds | None:
+        if self._copies is None or self.health.is_away or self._rounds.has_prefetched:
+            return None
+        return self._copies if self._copies.copier.is_available() else None
+
+    def _copy_round(self, copies: CopyRounds) -> dt.timedelta:
+        """Have the database copy a batch, and claim only if that leaves due rows behind."""
+        began_at = time.monotonic()
+        self._rounds.writer.finish()
+        expects_rows = self._expects_rows
+        self._expects_rows = False
+        if not (expects_rows or copies.copier.has_due_rows()):
+            self._drained_at = began_at
+            return self._after_round(RelayRound())
+        copied = copies.next()
+        count = 0 if copied is None else len(copied.event_types)
+        if count:
+            self._pace.poll_interval.record_work()
+        if copied is None or copied.needs_claim:
+            # With prefetches, one unusual row would keep the rest of a backlog on this path.
+            return self._claim_round(may_prefetch=not count)
+        self._maintain(RelayRound(claimed=count, sent=count, full=copied.is_full))
+        if copied.is_full:
+            self._expects_rows = True
+            return copies.remaining_pause()
+        self._drained_at = began_at
+        return self._pace.delay_until(copied.next_in)
+
     def _after_round(self, done: RelayRound) -> dt.timedelta:
+        self._maintain(done)
+        return self._pace.delay_after(done)
+
+    def _maintain(self, done: RelayRound) -> None:
         report_round(self.metrics)
         self._maintenance.step(round_was_full=done.full, claimed=done.claimed)
-        return self._pace.delay_after(done)
 
     def _sleep(self, delay: dt.timedelta, *, may_be_woken: bool) -> None:
         end = time.monotonic() + delay.total_seconds()
@@ -370,11 +416,13 @@ class RelayPace:
         if done.claimed or probe_in > _ZERO:
             return max(min(self.poll_interval.longest, probe_in), _MIN_SLEEP)
         # A probe that is due but has nothing to send waits like any other round.
-        interval = self.poll_interval.current()
-        delay = min(interval, self.maintenance.due_in())
         # A shortened interval is under a second, so asking for the next due time is not worthwhile.
-        is_shortened = interval < self.poll_interval.longest
-        next_due = None if is_shortened else self.store.next_due_in()
+        is_shortened = self.poll_interval.current() < self.poll_interval.longest
+        return self.delay_until(None if is_shortened else self.store.next_due_in())
+
+    def delay_until(self, next_due: dt.timedelta | None) -> dt.timedelta:
+        """Return how long to sleep while no message is due."""
+        delay = min(self.poll_interval.current(), self.maintenance.due_in())
         if next_due is not None:
             delay = min(delay, next_due)
         return max(delay, _MIN_SLEEP)

@@ -6,8 +6,11 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.errors import ClaimLostError, SubscriptionError
+from pragmatic_ddd.ports.outbox_copy import CopyRequest
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
 from tests.adapters.sqlalchemy.durable.service import (
+    GROUP,
     HOUR,
     PATIENCE,
     Echo,
@@ -15,6 +18,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     change,
     notes,
     on_every_database,
+    on_postgresql,
     on_servers,
     publish,
     record,
@@ -277,3 +281,24 @@ def test_converted_subscriber_continues_without_a_load(database, new_engine, app
     run(app, "a3")
 
     assert notes(database) == ["a2", "a3"]
+
+
+@on_postgresql
+def test_a_load_waits_for_a_copy_that_began_before_the_read_model_existed(
+    new_engine, database, transactions
+):
+    earlier = service(new_engine(), None)
+    run(earlier)
+    publish(earlier, "a1")
+    store = SqlAlchemyDeliveryStore(transactions, TABLES, GROUP, HOUR, outbox=OUTBOX)
+    app = service(new_engine())
+
+    with database.connect() as copying:
+        assert store.copy_in(copying, CopyRequest(limit=1, max_bytes=1), (), HOUR).event_types
+        app.start(roles=[])
+        app.shutdown()
+        assert a_loader(app, transactions, on_pause=copying.commit).run()
+        copying.commit()
+    run(app)
+
+    assert notes(database) == ["a1"]

@@ -1,0 +1,62 @@
+"""Lets the relay of a service without a broker use the delivery store's copy statement."""
+
+import datetime as dt
+import functools
+import logging
+from collections.abc import Callable, Collection, Sequence
+
+import attrs
+
+from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports.deliveries import ClaimRequest
+from pragmatic_ddd.ports.outbox_copy import Copied, CopyRequest
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+
+_logger = logging.getLogger(__name__)
+
+
+@attrs.frozen(eq=False)
+class Copier:
+    """Implements ``ICopier``.
+
+    Attributes:
+        outbox: The store as the relay sees it, with its timeout and its health check.
+        wake_relay: Ends the relay's sleep.
+        retention: How long finished deliveries are kept.
+        is_tracing: Returns whether each send needs a span.
+    """
+
+    outbox: SqlAlchemyOutboxStore
+    wake_relay: Callable[[], None]
+    deliveries: SqlAlchemyDeliveryStore
+    scheduler: DeliveryScheduler
+    retention: dt.timedelta
+    is_tracing: Callable[[], bool]
+
+    def is_available(self) -> bool:
+        return not self.is_tracing()
+
+    def has_due_rows(self) -> bool:
+        return self.outbox._has_due_rows()  # noqa: SLF001
+
+    def copy(self, request: CopyRequest) -> Copied | None:
+        return self.scheduler.submit_copy(functools.partial(self._copy, request))
+
+    def are_supplied(self, subscribers: Collection[str]) -> bool:
+        return self.scheduler.are_supplied(subscribers, on_end=self.wake_relay)
+
+    def _copy(self, request: CopyRequest, claims: Sequence[ClaimRequest]) -> Copied | None:
+        statement = functools.partial(
+            self.deliveries.copy_in, request=request, claims=claims, retention=self.retention
+        )
+        try:
+            return self.outbox._copy_due(statement)  # noqa: SLF001
+        except OutboxStoreError as error:
+            if error.retryable:
+                raise
+            # For example, another process has just stored one of the events. The claim that
+            # follows either succeeds, or reports the error for the row that causes it.
+            _logger.debug("the database has rejected the copy of a batch: %s", error)
+            return None
