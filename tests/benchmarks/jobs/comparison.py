@@ -21,7 +21,7 @@ from tests.benchmarks.measurement import Measured
 
 _OURS = "pragmatic_ddd"
 _RELEASE = "release"
-_RELEASE_COMMIT = "2e1d4f13"  # 0.5.0
+_RELEASE_COMMIT = "63d2e981"  # 0.6.0
 _MAIN = "postgresql"
 _WITHOUT_DRIVER = functools.partial(storage.postgresql, driver="postgresql")
 _PEERS = {

@@ -114,6 +114,11 @@ class BulkWorker(Worker):
             if len(marked) > 1:
                 trace.write("shared_commit", _NO_CALL)
 
+        def note_copy(copied, *_) -> None:
+            if copied.event_types:
+                trace.write("copy", _NO_CALL)
+
+        _wrap(SqlAlchemyDeliveryStore, "copy_in", after=note_copy)
         _wrap(EagerOutboxPublisher, "_is_for_relay", after=note_bulk)
         _wrap(
             SqlAlchemyDeliveryStore,

@@ -54,6 +54,8 @@ def bulks(run: Run) -> None:
     )
     paths = {name: len(mails.trace.read(name)) for name in ("bulk", "shared_commit", "failure")}
     paths["head_start"] = head_starts
+    if run.worker.database_url.startswith("postgresql"):
+        paths["copy"] = len(mails.trace.read("copy"))
     starts = len(mails.trace.read("start"))
     print(f"{len(mails.expected)} mails, {starts} calls: {counts | paths}")
     run.problems += [f"mails: {name} is {count}" for name, count in counts.items() if count]

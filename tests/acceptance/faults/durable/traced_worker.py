@@ -14,6 +14,7 @@ import pragmatic_ddd
 import pragmatic_ddd_app
 import pragmatic_ddd_sqlalchemy
 from pragmatic_ddd.application.durable.intake import Intake
+from pragmatic_ddd.application.metrics import NoMetrics
 from tests.acceptance.faults.durable.worker import Worker, _wrap
 
 
@@ -27,11 +28,16 @@ def run_traced(worker: Worker, release: str) -> None:
     def after_store(_result, events) -> None:
         record("stored", [event.message.message_id for event in events])
 
+    def after_send(_metrics, confirmed, _path) -> None:
+        record("stored", [delivered.claimed.message.message_id for delivered in confirmed])
+
     def after_handler(_result, _subscriber, events, session) -> None:
         event_ids = [event.event_id for event in events]
         sa.event.listen(session, "after_commit", lambda _: record("handled", event_ids))
 
     _wrap(Intake, "store", after=after_store)
+    if worker.broker is None:  # the database's copies bypass the intake
+        NoMetrics.sends_confirmed = after_send
     _wrap(Worker, "_apply", after=after_handler)
     worker.run()
 

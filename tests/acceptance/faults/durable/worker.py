@@ -24,6 +24,7 @@ from sqlalchemy.util.concurrency import await_only, in_greenlet
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd_app import Application, Retry
+from pragmatic_ddd_app.runtime.copier import Copier
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.acceptance.brokers.catalogue import broker
@@ -201,11 +202,19 @@ class Worker:
                 time.sleep(0.3)  # so that the redelivery finds finished deliveries
             fire("before_ack")
 
+        def after_copy(copied, *_: object) -> None:
+            if copied is not None and copied.event_types:
+                after_store(copied)
+                before_ack()
+
+        _wrap(Copier, "copy", before=lambda *_: fire("before_store"))
+        _wrap(Copier, "_copy", after=after_copy)
         _wrap(Appender, "append", after=lambda *_: fire("before_store_commit"))
         _wrap(store, "store_and_claim", after=after_store)
         if self.trap is not None and self.trap.point == "before_store_commit":
             # Only a transaction has this point: the server commits a single statement by itself.
             store._store_in_one_statement = lambda *_: None
+            store.can_copy = False
         _wrap(Intake, "store", before=lambda *_: fire("before_store"), after=before_ack)
         _wrap(store, "claim", after=after_claim)
         _wrap(store, "release", before=lambda *_: fire("before_release"))

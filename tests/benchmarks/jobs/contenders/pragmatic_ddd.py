@@ -1,4 +1,4 @@
-"""This library with its default settings. It uses only names that release 0.5.0 has."""
+"""This library with its default settings. It uses only names that release 0.6.0 has."""
 
 import threading
 from pathlib import Path
@@ -23,11 +23,11 @@ class Queue(Contender):
         self._job_classes = {kind: self._declare(router, kind) for kind in self.handlers.kinds}
         self._engine = sa.create_engine(setup.url)
         self._metadata = sa.MetaData()
-        self._app = Application(
+        self._app = Application.service(
+            "bench",
             self._engine,
             metadata=self._metadata,
             routers=[router],
-            durable=True,
             roles=_ROLES[role],
             **setup.arguments,
         )
