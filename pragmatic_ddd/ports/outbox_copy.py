@@ -36,6 +36,7 @@ class Copied:
         needs_claim: Whether it has left due rows that only a claim can take.
         is_full: Whether the batch has reached a limit, so that more rows are probably due.
         next_in: Unless it is full, the time until the next row is due, if there is one.
+        last_in_line: If it is full, the event name of the due row that a relay would take last.
         due_for: How long the batch's last row had been due, including any head start.
     """
 
@@ -46,4 +47,5 @@ class Copied:
     needs_claim: bool
     is_full: bool
     next_in: dt.timedelta | None
+    last_in_line: str | None
     due_for: dt.timedelta

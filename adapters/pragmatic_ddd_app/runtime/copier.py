@@ -2,19 +2,15 @@
 
 import datetime as dt
 import functools
-import logging
 from collections.abc import Callable, Collection, Sequence
 
 import attrs
 
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
-from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimRequest
 from pragmatic_ddd.ports.outbox_copy import Copied, CopyRequest
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-
-_logger = logging.getLogger(__name__)
 
 
 @attrs.frozen(eq=False)
@@ -44,19 +40,11 @@ class Copier:
     def copy(self, request: CopyRequest) -> Copied | None:
         return self.scheduler.submit_copy(functools.partial(self._copy, request))
 
-    def are_supplied(self, subscribers: Collection[str]) -> bool:
-        return self.scheduler.are_supplied(subscribers, on_end=self.wake_relay)
+    def watch_backlog(self, subscribers: Collection[str]) -> bool:
+        return self.scheduler.watch_backlog(subscribers, on_end=self.wake_relay)
 
     def _copy(self, request: CopyRequest, claims: Sequence[ClaimRequest]) -> Copied | None:
         statement = functools.partial(
             self.deliveries.copy_in, request=request, claims=claims, retention=self.retention
         )
-        try:
-            return self.outbox._copy_due(statement)  # noqa: SLF001
-        except OutboxStoreError as error:
-            if error.retryable:
-                raise
-            # For example, another process has just stored one of the events. The claim that
-            # follows either succeeds, or reports the error for the row that causes it.
-            _logger.debug("the database has rejected the copy of a batch: %s", error)
-            return None
+        return self.outbox._copy_due(statement)  # noqa: SLF001

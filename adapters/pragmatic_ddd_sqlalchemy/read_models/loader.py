@@ -88,7 +88,7 @@ class Loader:
         request = self.transactions.write(self._take_lease)
         if request is None:
             return False
-        self._wait_for_running_stores()
+        self._wait_for_running_copies()
         while not self.transactions.write(self._note_if_idle):
             self._sleep(_POLL_SECONDS)
         with contextlib.closing(Snapshot()) as snapshot:
@@ -154,8 +154,8 @@ class Loader:
             raise ClaimLostError("the subscriber has been resumed")
         return group.now
 
-    def _wait_for_running_stores(self) -> None:
-        """Wait for the statements that may have read the subscriptions before this one existed.
+    def _wait_for_running_copies(self) -> None:
+        """Wait for the statements that may have begun before the read model was registered.
 
         Such a statement stores nothing for the read model. Until it commits, its outbox rows look
         as if they were still to be sent, so the history would leave them out too.
@@ -165,10 +165,11 @@ class Loader:
             read_models = backend_of(connection.dialect).read_models
             return read_models.writers_of(self.model.durable.queues, connection)
 
-        running = self.transactions.read(find_writers)
+        # In a write transaction, which a proxy cannot pass to a replica.
+        running = self.transactions.write(find_writers)
         while running:
             self._sleep(_POLL_SECONDS)
-            running &= self.transactions.read(find_writers)
+            running &= self.transactions.write(find_writers)
 
     def _note_if_idle(self, connection: sa.Connection) -> bool:
         self._idle_since = self._lock(connection)

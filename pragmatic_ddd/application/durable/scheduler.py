@@ -93,7 +93,7 @@ class DeliveryScheduler:
         # When each subscriber's next claim is or became due. It is zero while there is a backlog.
         self._claim_at = dict.fromkeys(self._buffers, 0.0)
         self._with_backlog: set[str] = set()  # as of each subscriber's last claim
-        self._on_supply_end: dict[str, Callable[[], None]] = {}
+        self._backlog_watchers: dict[str, Callable[[], None]] = {}
         self._poll_at = 0.0
         self._poll_interval = PollInterval(config.poll_interval)
         # ``submit`` claims queues in another thread without waking this one. If this thread slept
@@ -213,20 +213,20 @@ class DeliveryScheduler:
         with self._inserting(None) as (requests, accept):
             try:
                 copied = copy(requests)
-            except PragmaticError:
+            except Exception:
                 self.wake(self._buffers)  # it may have committed, and then nothing repeats it
                 raise
             if copied is not None and copied.event_types:
                 accept(copied.queues, copied.waiting, len(copied.event_types))
         return copied
 
-    def are_supplied(self, subscribers: Collection[str], on_end: Callable[[], None]) -> bool:
-        """Return whether further deliveries could only wait here, for each of these subscribers.
+    def watch_backlog(self, subscribers: Collection[str], on_end: Callable[[], None]) -> bool:
+        """Return whether new deliveries would wait behind a backlog here, for each subscriber.
 
         ``on_end`` is called once a claim finds that one has no more, or at the shutdown.
         """
         # Set before the check, because the last claim may end in between.
-        self._on_supply_end = dict.fromkeys(subscribers, on_end)
+        self._backlog_watchers = dict.fromkeys(subscribers, on_end)
         now = time.monotonic()
         return bool(subscribers) and all(
             (buffer := self._buffers.get(name)) is not None
@@ -284,7 +284,7 @@ class DeliveryScheduler:
         self._shutdown.begin()
         for name, buffer in self._buffers.items():
             buffer.expire(close=True)
-            self._end_supply(name)
+            self._notify_watcher(name)
         self._wake_up.notify()
         # If a handler shuts the application down, the thread is waiting for that very handler.
         if not self._processor.is_in_handler:
@@ -521,10 +521,10 @@ class DeliveryScheduler:
         self._with_backlog.discard(name)
         if had_backlog:
             self.on_backlog_end()
-        self._end_supply(name)
+        self._notify_watcher(name)
 
-    def _end_supply(self, name: str) -> None:
-        if (on_end := self._on_supply_end.pop(name, None)) is not None:
+    def _notify_watcher(self, name: str) -> None:
+        if (on_end := self._backlog_watchers.pop(name, None)) is not None:
             on_end()
 
     def _start_workers(self, buffer: ClaimBuffer) -> None:

@@ -77,7 +77,7 @@ ordinary AS MATERIALIZED (
         SELECT *, max(aggregate_version) OVER ({by_aggregate} ORDER BY id) AS highest_version
         FROM locked WHERE fits
     ) AS o
-    WHERE is_new AND headers ~ CAST(:readable_headers AS text)
+    WHERE is_new AND bytes > 0 AND headers ~ CAST(:readable_headers AS text)
         AND message_id LIKE '________-____-7___-____-____________'
         AND message_id COLLATE "C" >= CAST(:oldest_id AS text)
         AND (SELECT bool_or(d.consumer_group = {group}) FROM {deliveries} AS d
@@ -165,7 +165,11 @@ result AS (
         ) WHEN {has_current_plan} THEN (
             SELECT due_at FROM {outbox} WHERE {is_open} AND id NOT IN (SELECT id FROM sent)
             ORDER BY due_at, id LIMIT 1
-        ) END - {now}) AS next_in
+        ) END - {now}) AS next_in,
+        CASE WHEN is_full THEN (
+            SELECT event_type FROM {outbox} WHERE {is_open} AND due_at <= (SELECT {now})
+            ORDER BY due_at DESC, id DESC LIMIT 1
+        ) END AS last_in_line
     FROM (
         SELECT count(*) FILTER (WHERE fits) AS size,
             count(*) = CAST(:limit AS integer) OR bool_and(fits) IS FALSE AS is_full,
@@ -194,12 +198,13 @@ _FRAGMENTS = {
 
 
 class _Summary(TypedDict):
-    """The texts are JSON arrays, or NULL if those would be empty."""
+    """The last four are JSON arrays, or NULL if those would be empty."""
 
     size: int
     is_full: bool
     due_for: float | None
     next_in: float | None
+    last_in_line: str | None
     event_types: str | None
     sent: str | None
     claimed: str | None
@@ -268,6 +273,7 @@ class CopyStatement:
             needs_claim=has_due_row or len(event_types) < summary["size"],
             is_full=summary["is_full"],
             next_in=None if next_in is None else dt.timedelta(seconds=next_in),
+            last_in_line=summary["last_in_line"],
             due_for=dt.timedelta(seconds=summary["due_for"] or 0),
         )
 

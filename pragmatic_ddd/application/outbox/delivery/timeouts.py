@@ -178,7 +178,7 @@ class _LimitedStore:
         _logger.warning(
             "outbox %s: the database did not complete %s within %g s (outbox.store-timeout); %s",
             self._path,
-            name,
+            name.lstrip("_"),
             call.timeout.total_seconds(),
             "reconnecting" if is_interrupted else "the call cannot be interrupted, still waiting",
         )

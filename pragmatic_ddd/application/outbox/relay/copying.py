@@ -5,6 +5,7 @@ the relay pauses between its batches while their subscribers have enough to do.
 """
 
 import datetime as dt
+import logging
 import time
 from collections.abc import Callable, Collection
 from typing import Protocol
@@ -12,16 +13,22 @@ from typing import Protocol
 import attrs
 
 from pragmatic_ddd.application.metrics import report_confirmed, wants_confirmed
+from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox_copy import Copied, CopyRequest
+
+_logger = logging.getLogger(__name__)
 
 _PAUSE_SECONDS = 0.15
 # Older rows are not paced. That bounds the delay for the bulks behind them, and for the outbox's
 # lag. The rows of small commits count as older, because of their head start.
-_MAX_PACED_AGE = dt.timedelta(seconds=10)
+_MAX_PACED_AGE = dt.timedelta(seconds=5)
 # A commit that ends a pause is probably small, and its head start puts it first.
 _LIMIT_DURING_PAUSE = 10
+_SUSPENSION = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(minutes=1))
+_REJECTIONS_TO_WARN = 3
 
 
 class ICopier(Protocol):
@@ -36,8 +43,8 @@ class ICopier(Protocol):
     def copy(self, request: CopyRequest) -> Copied | None:
         """Copy a batch and pass it to the workers, or return ``None`` to leave it to a claim."""
 
-    def are_supplied(self, subscribers: Collection[str]) -> bool:
-        """Return whether all have enough work. If so, the relay is woken when that ends."""
+    def watch_backlog(self, subscribers: Collection[str]) -> bool:
+        """Return whether each has a backlog here, and wake the relay when that ends."""
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -50,6 +57,13 @@ class CopyRounds:
     monotonic: Callable[[], float] = time.monotonic
     _paused_until: float = attrs.field(default=0.0, init=False)
     _bulk_subscribers: Collection[str] = attrs.field(default=(), init=False)
+    _suspended_until: float = attrs.field(default=0.0, init=False)
+    _suspensions: int = attrs.field(default=0, init=False)
+    _rejections: int = attrs.field(default=0, init=False)
+
+    def is_available(self) -> bool:
+        """Return whether the next round should try a copy."""
+        return self.monotonic() >= self._suspended_until and self.copier.is_available()
 
     def next(self) -> Copied | None:
         """Copy one batch; see ``ICopier.copy``.
@@ -64,21 +78,54 @@ class CopyRounds:
             max_bytes=self.config.batch_bytes,
             reads_messages=wants_confirmed(self.metrics),
         )
-        copied = self.copier.copy(request)
+        copied = self._copy(request)
         if copied is None:
             return None
         for event_type in copied.event_types:
             self.metrics.published(event_type, PublishPath.RELAY)
         report_confirmed(self.metrics, copied.sent, PublishPath.RELAY)
-        if not copied.is_full or copied.due_for > _MAX_PACED_AGE:
+        # Another kind of event at the end of the line may have an idle subscriber.
+        if copied.last_in_line not in copied.event_types or copied.due_for > _MAX_PACED_AGE:
             self._paused_until = 0.0
         elif not is_paused:
             self._paused_until = self.monotonic() + _PAUSE_SECONDS
-            self._bulk_subscribers = copied.waiting
+            self._bulk_subscribers = {
+                *copied.waiting,
+                *(queue.subscriber for queue in copied.queues),
+            }
         return copied
 
     def remaining_pause(self) -> dt.timedelta:
         """Return how long the next batch of a bulk can wait."""
         seconds = self._paused_until - self.monotonic()
-        can_wait = seconds > 0 and self.copier.are_supplied(self._bulk_subscribers)
+        can_wait = seconds > 0 and self.copier.watch_backlog(self._bulk_subscribers)
         return dt.timedelta(seconds=seconds if can_wait else 0)
+
+    def _copy(self, request: CopyRequest) -> Copied | None:
+        """Copy, and leave the next rounds to claims if that fails or cannot take a backlog."""
+        try:
+            copied = self.copier.copy(request)
+        except OutboxStoreError as error:
+            self._suspend()
+            if error.retryable:
+                raise
+            # A single rejection is normal: another process may just have stored one of the events.
+            self._rejections += 1
+            _logger.log(
+                logging.WARNING if self._rejections == _REJECTIONS_TO_WARN else logging.DEBUG,
+                "the database cannot copy events to their subscribers, so the relay sends them "
+                "itself: %s",
+                error,
+            )
+            return None
+        if copied is not None and copied.event_types:
+            self._suspensions = 0
+            self._rejections = 0
+        elif copied is not None and copied.is_full:
+            self._suspend()
+        return copied
+
+    def _suspend(self) -> None:
+        self._suspensions += 1
+        seconds = _SUSPENSION.delay(self._suspensions).total_seconds()
+        self._suspended_until = self.monotonic() + seconds

@@ -321,9 +321,7 @@ class OutboxRelay:
             self._wake_up.clear()
             self._heartbeat.expect_round_in(0.0)
             try:
-                # Only a claim finds the row that has caused an error, and lets the others pass.
-                copies = None if errors.in_a_row else self._available_copies()
-                delay = self._claim_round() if copies is None else self._copy_round(copies)
+                delay = self._round(follows_error=errors.in_a_row > 0)
                 errors.reset()
                 self._heartbeat.round_ended()
             except BaseException as error:  # the thread's outermost frame
@@ -334,18 +332,23 @@ class OutboxRelay:
             self._heartbeat.expect_round_in(delay.total_seconds())
             self._sleep(delay, may_be_woken=not errors.in_a_row)
 
-    def _claim_round(self, *, may_prefetch: bool = True) -> dt.timedelta:
-        """Claim and send a batch, and return the delay until the next round."""
+    def _round(self, *, follows_error: bool) -> dt.timedelta:
+        """Run one round, and return the delay until the next."""
+        copies = self._copies
+        if copies is None or not copies.is_available():
+            return self._claim_round(may_prefetch=True)
+        # Only a claim finds the row that has caused an error, and lets the others pass.
+        if follows_error or self.health.is_away or self._rounds.has_prefetched:
+            return self._claim_round(may_prefetch=False)
+        return self._copy_round(copies)
+
+    def _claim_round(self, *, may_prefetch: bool) -> dt.timedelta:
+        """Claim and send a batch. Prefetching keeps the following rounds on this path too."""
         began_at = time.monotonic()
         done = self._rounds.next(may_prefetch=may_prefetch)
         if not done.claimed:
             self._drained_at = began_at
         return self._after_round(done)
-
-    def _available_copies(self) -> CopyRounds | None:
-        if self._copies is None or self.health.is_away or self._rounds.has_prefetched:
-            return None
-        return self._copies if self._copies.copier.is_available() else None
 
     def _copy_round(self, copies: CopyRounds) -> dt.timedelta:
         """Have the database copy a batch, and claim only if that leaves due rows behind."""
@@ -361,8 +364,7 @@ class OutboxRelay:
         if count:
             self._pace.poll_interval.record_work()
         if copied is None or copied.needs_claim:
-            # With prefetches, one unusual row would keep the rest of a backlog on this path.
-            return self._claim_round(may_prefetch=not count)
+            return self._claim_round(may_prefetch=False)
         self._maintain(RelayRound(claimed=count, sent=count, full=copied.is_full))
         if copied.is_full:
             self._expects_rows = True

@@ -4,16 +4,18 @@ import threading
 
 import pytest
 import sqlalchemy as sa
+from opentelemetry.sdk.trace import TracerProvider
 
 from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.relay import copying
 from pragmatic_ddd_app import enqueue
-from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.test_jobs import Write, commit, writing_router
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
+    MILLISECOND,
     PATIENCE,
     Step,
     an_app,
@@ -99,7 +101,10 @@ def test_a_claim_takes_what_the_copy_has_left(web, new_engine, database, claimed
     "failing", ["SELECT 1 / 0", "SELECT pg_terminate_backend(pg_backend_pid())"]
 )
 def test_a_copy_that_keeps_failing_stalls_nothing(web, new_engine, database, monkeypatch, failing):
-    def fail(_store, connection, **_):
+    requests = []
+
+    def fail(_store, connection, request, **_):
+        requests.append(request)
         connection.exec_driver_sql(failing)
 
     monkeypatch.setattr(SqlAlchemyDeliveryStore, "copy_in", fail)
@@ -107,13 +112,36 @@ def test_a_copy_that_keeps_failing_stalls_nothing(web, new_engine, database, mon
 
     drain(new_engine())
 
+    assert requests
     assert notes(database) == ["a1"]
 
 
+def test_after_a_rejected_copy_the_rest_of_a_backlog_is_copied(
+    web, new_engine, claimed, monkeypatch
+):
+    copy_in = SqlAlchemyDeliveryStore.copy_in
+
+    def fail_once(_store, connection, **_):
+        monkeypatch.setattr(SqlAlchemyDeliveryStore, "copy_in", copy_in)
+        connection.exec_driver_sql("SELECT 1 / 0")
+
+    monkeypatch.setattr(SqlAlchemyDeliveryStore, "copy_in", fail_once)
+    instant = MILLISECOND / 1000
+    monkeypatch.setattr(copying, "_SUSPENSION", Backoff(base=instant, cap=instant))
+    commit(web, *ordered_jobs("a1 b1 c1 d1 e1 f1"))
+
+    drain(new_engine(), {"outbox.batch-size": 2})
+
+    assert [len(batch) for batch in claimed] == [2]
+
+
 def test_a_copy_whose_response_is_lost_waits_for_neither_a_lease_nor_a_poll(web, engine, database):
+    is_lost = threading.Event()
+
     @sa.event.listens_for(engine, "after_cursor_execute")
     def lose_response(connection, _cursor, statement, *_):
         if "with_gaps" in statement and rows(database, "SELECT 1 FROM durable_queue"):
+            is_lost.set()
             connection.exec_driver_sql("SELECT pg_terminate_backend(pg_backend_pid())")
 
     settings = {"durable.lease": "10m"}
@@ -122,9 +150,12 @@ def test_a_copy_whose_response_is_lost_waits_for_neither_a_lease_nor_a_poll(web,
         commit(web, *ordered_jobs("a1"))
         eventually(lambda: notes(database) == ["a1"])
 
+    assert is_lost.is_set()
+
 
 def test_tracing_sees_each_event(web, new_engine, claimed, monkeypatch):
-    monkeypatch.setattr(Wiring, "is_tracing", lambda _: True)
+    provider = TracerProvider(shutdown_on_exit=False)
+    monkeypatch.setattr("opentelemetry.trace.get_tracer_provider", lambda: provider)
     commit(web, *ordered_jobs("a1"))
 
     drain(new_engine())
@@ -150,7 +181,12 @@ def test_a_small_commit_passes_a_paused_bulk_which_resumes_without_a_poll(
 ):
     monkeypatch.setattr(copying, "_PAUSE_SECONDS", HOUR.total_seconds())
     monkeypatch.setattr(copying, "_MAX_PACED_AGE", 4 * PATIENCE)
-    settings = {"outbox.poll-interval": "1h", "outbox.batch-size": 50, "outbox.notify": False}
+    settings = {
+        "outbox.poll-interval": "1h",
+        "outbox.batch-size": 50,
+        "outbox.notify": False,
+        "outbox.grace": "2m",
+    }
     app = an_app(new_engine(), settings, events=[Step, Write])
     is_busy = threading.Event()
     has_passed = threading.Event()

@@ -169,6 +169,7 @@ def test_it_claims_only_the_oldest_rows_up_to_the_limit(relay):
         {"status": "PROCESSING"},
         {"status": "FAILED"},
         {"due_at": sa.func.now() + HOUR},
+        {"payload": ""},
         {"headers": "{"},
         {"headers": '{"tenant": 1}'},
         {"headers": '{"tenant": "\n"}'},
@@ -245,8 +246,9 @@ def test_a_locked_row_is_neither_overtaken_nor_forgotten(relay, database, labels
     ids=["rescheduled", "claimed", "cancelled"],
 )
 def test_a_row_that_changes_after_the_snapshot_is_not_overtaken(relay, database, values, sent):
-    relay.commit("x1 y1")
-    relay.copy()  # reads the tables' sizes
+    with database.begin() as connection:  # with other sizes, it would start again
+        connection.exec_driver_sql("TRUNCATE outbox_message, durable_queue, durable_delivery")
+    relay.copy()
     relay.commit("a1 a2")
 
     @sa.event.listens_for(relay.engine, "before_cursor_execute", retval=True)
@@ -260,9 +262,7 @@ def test_a_row_that_changes_after_the_snapshot_is_not_overtaken(relay, database,
         relay.change("a1", **values)
     copying.result()
 
-    # After a change of the sizes, it runs again with a new snapshot, in which a1 is finished.
-    allowed = {sent, "a2"} if "status" in values else {sent}
-    assert relay.sent().removeprefix("x1 y1").strip() in allowed
+    assert relay.sent() == sent
 
 
 @pytest.mark.parametrize("limit", [{"limit": 2}, {"max_bytes": 5}], ids=str)
@@ -273,6 +273,13 @@ def test_a_batch_ends_at_either_limit(relay, limit):
 
     assert (copied.is_full, copied.needs_claim, relay.sent()) == (True, False, "a1 b1")
     assert not relay.copy(**limit).is_full
+
+
+def test_a_full_batch_reports_what_waits_at_the_end_of_the_line(relay):
+    relay.commit("a1 b1")
+    relay.commit("c1", event_type="echo")
+
+    assert relay.copy(limit=1).last_in_line == "echo"
 
 
 def test_a_due_retry_does_not_wait_for_the_end_of_a_backlog(relay):
