@@ -334,7 +334,7 @@ def test_purge_inbox_deletes_all_old_rows_with_either_engine(engine, observer):
 def test_idle_connections_that_went_silent_block_neither_relay_nor_shutdown(driver, observer, then):
     with TcpGate((observer.url.host, observer.url.port)) as gate:
         engine = create_async_engine(observer.url.set(drivername=driver, port=gate.port))
-        app, writer = an_app(engine, settings={"outbox.store-timeout": "1s"}), an_app(observer)
+        app, writer = an_app(engine, settings={"outbox.store-timeout": "2s"}), an_app(observer)
 
         def hold_two_connections(own):
             with own.connect(), own.connect():
