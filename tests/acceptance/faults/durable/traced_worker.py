@@ -8,13 +8,14 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+import attrs
 import sqlalchemy as sa
 
 import pragmatic_ddd
 import pragmatic_ddd_app
 import pragmatic_ddd_sqlalchemy
 from pragmatic_ddd.application.durable.intake import Intake
-from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.acceptance.faults.durable.worker import Worker, _wrap
 
 
@@ -28,16 +29,18 @@ def run_traced(worker: Worker, release: str) -> None:
     def after_store(_result, events) -> None:
         record("stored", [event.message.message_id for event in events])
 
-    def after_send(_metrics, confirmed, _path) -> None:
-        record("stored", [delivered.claimed.message.message_id for delivered in confirmed])
+    def copy_and_record(store, connection, request, **arguments):
+        copied = copy_in(store, connection, attrs.evolve(request, reads_messages=True), **arguments)
+        record("stored", [delivered.claimed.message.message_id for delivered in copied.sent])
+        return copied
 
     def after_handler(_result, _subscriber, events, session) -> None:
         event_ids = [event.event_id for event in events]
         sa.event.listen(session, "after_commit", lambda _: record("handled", event_ids))
 
     _wrap(Intake, "store", after=after_store)
-    if worker.broker is None:  # the database's copies bypass the intake
-        NoMetrics.sends_confirmed = after_send
+    if copy_in := getattr(SqlAlchemyDeliveryStore, "copy_in", None):  # it bypasses the intake
+        SqlAlchemyDeliveryStore.copy_in = copy_and_record
     _wrap(Worker, "_apply", after=after_handler)
     worker.run()
 

@@ -7,6 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox.config import BULK_SIZE
+from pragmatic_ddd.application.outbox.relay import copying
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
 from pragmatic_ddd_local import InMemoryEventManager
@@ -216,7 +217,10 @@ def test_a_head_start_does_not_count_as_waiting(writer):
 
 
 @on_every_database
-def test_the_relay_sends_a_bulk_in_batches_before_the_shutdown_ends(new_engine, database):
+def test_the_relay_sends_a_bulk_in_batches_before_the_shutdown_ends(
+    new_engine, database, monkeypatch
+):
+    monkeypatch.setattr(copying, "_PAUSE_SECONDS", 0)  # a batch during a pause is smaller
     app = an_app(new_engine(), {"outbox.poll-interval": "1h", "outbox.batch-size": 50})
     app.subscriber("ship", event_type=Step)(lambda _: None)
 
@@ -255,7 +259,9 @@ def test_once_a_bulk_is_sent_the_shutdown_does_not_wait_for_the_relay(new_engine
         eager = eager_of(app)
         commit(app, *bulk("order"))
         assert eager.wait_until_idle(PATIENCE)
-        monkeypatch.setattr(RelayRounds, "next", lambda _: RelayRound(claimed=1))  # a backlog
+        monkeypatch.setattr(
+            RelayRounds, "next", lambda *_, **__: RelayRound(claimed=1)
+        )  # a backlog
 
         assert eager.wait_until_idle(dt.timedelta())
 

@@ -18,6 +18,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd.application import polling
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
+from pragmatic_ddd_app.runtime.copier import Copier
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.backends.postgresql.notifications import (
     PostgreSqlNotifications,
@@ -164,6 +165,7 @@ def test_a_busy_worker_wakes_an_idle_one(new_engine, received, monkeypatch, sett
         return claim_pending(store, **arguments) if store is busy.store else []
 
     monkeypatch.setattr(SqlAlchemyOutboxStore, "claim_pending", claim_only_in_busy)
+    monkeypatch.setattr(Copier, "is_available", lambda copier: copier.outbox.engine is busy.engine)
     with busy, contextlib.ExitStack() as stack:
         stack.callback(may_finish.set)
         await_probe(received)

@@ -127,13 +127,13 @@ def relay_delays(monkeypatch):
     """The durations for which a relay has decided to sleep. Maintenance does not shorten them."""
     monkeypatch.setattr(OutboxMaintenance, "due_in", lambda _: HOUR)
     delays = []
-    delay_after = RelayPace.delay_after
+    delay_until = RelayPace.delay_until
 
-    def record(pace, done):
-        delays.append(delay_after(pace, done))
+    def record(pace, next_due):
+        delays.append(delay_until(pace, next_due))
         return delays[-1]
 
-    monkeypatch.setattr(RelayPace, "delay_after", record)
+    monkeypatch.setattr(RelayPace, "delay_until", record)
     return delays
 
 
@@ -162,7 +162,7 @@ def test_a_backlog_of_every_subscriber_suspends_the_additional_polls(
         may_finish.release()  # the claim after the first event finds the backlog
         eventually(lambda: len(handled) == 2)
         if other is None:
-            eventually(lambda: relay_delays[-1] == HOUR)
+            eventually(lambda: relay_delays[-1:] == [HOUR])
         else:
             publish(web, "x1", Echo)
             eventually(lambda: len(states(database)) == 6)

@@ -245,6 +245,7 @@ def relay_sleeps(monkeypatch):
         return HOUR
 
     monkeypatch.setattr(RelayPace, "delay_after", until_woken)
+    monkeypatch.setattr(RelayPace, "delay_until", until_woken)
     return sleeps
 
 

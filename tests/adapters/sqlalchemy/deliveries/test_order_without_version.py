@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import EventPublishError, EventUnconfirmedError
 from pragmatic_ddd_app import record_event
 from pragmatic_ddd_local.durable_event_manager import DurableEventManager
+from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.sqlalchemy.durable.service import (
     PATIENCE,
     Note,
@@ -62,6 +63,7 @@ class FaultyTransport:
 
         monkeypatch.setattr(DurableEventManager, "publish_stored", publish_stored)
         monkeypatch.setattr(DurableEventManager, "publish_runs", publish_runs)
+        monkeypatch.setattr(SqlAlchemyDeliveryStore, "can_copy", False)  # a copy has no transport
 
     def _send(self, message, deliver):
         number = int(self._app.outbox.encoding.decode(message).label)
