@@ -336,7 +336,8 @@ class Runtime:
             )
         store = wiring.limited_store()
         tables = wiring.tables(roles) + self._subscriptions.tables(roles)
-        if type(wiring.store).validate_schema is SqlAlchemyOutboxStore.validate_schema:
+        validate = getattr(wiring.store.validate_schema, "__func__", None)
+        if validate is SqlAlchemyOutboxStore.validate_schema:
             store._validate_schemas(tables)  # noqa: SLF001  # internal to the library
         else:  # a subclass may accept other tables
             for table in tables:

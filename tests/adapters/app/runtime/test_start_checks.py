@@ -46,3 +46,16 @@ def test_a_subclass_of_the_store_can_replace_the_validation(sqlite):
 
     with pytest.raises(OutboxSchemaError, match="outbox_message is not partitioned"):
         Application.service("shop", sqlite, metadata=store.table.metadata, store=store).start()
+
+
+def test_a_proxy_of_the_store_validates_its_tables(sqlite):
+    store = SqlAlchemyOutboxStore(sqlite, outbox_table(sa.MetaData()))
+
+    class Proxy:
+        __class__ = SqlAlchemyOutboxStore
+
+        def __getattr__(self, name):
+            return getattr(store, name)
+
+    with pytest.raises(OutboxSchemaError, match="outbox_message"):
+        Application.service("shop", sqlite, metadata=store.table.metadata, store=Proxy()).start()
