@@ -33,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
 from pragmatic_ddd_sqlalchemy.column_types.utc_instant import UtcInstantType
 from pragmatic_ddd_sqlalchemy.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.children import (
+    child_classes,
     declared_relationships,
     forget_mappings,
     holds_children,
@@ -280,6 +281,7 @@ class _AggregateMappers:
         if mapper is not None and mapper in self.inspected:
             self.add(mapper)
             forget_mappings()
+            mutable_classes.cache_clear()
 
     def add(self, mapper: Mapper[Any]) -> None:
         self.members.add(mapper)
@@ -315,6 +317,17 @@ def mutable_attributes(cls: type) -> MutableAttributes | None:
     """Return the mutable attributes of a root or child class, or ``None`` for any other class."""
     mapper: Mapper[Any] = class_mapper(cls)  # configures it, which unpickling an object does not
     return _find_mutable_attributes(mapper) if mapper in take_snapshots().inspected else None
+
+
+@functools.lru_cache(maxsize=4000)
+def mutable_classes(mapper: Mapper[Any]) -> tuple[type, ...]:
+    """Return those of a class, its subclasses and their children that have mutable attributes."""
+    classes = {
+        cls
+        for owner in mapper.self_and_descendants
+        for cls in (owner.class_, *child_classes(owner))
+    }
+    return tuple(filter(mutable_attributes, classes))
 
 
 def copy_snapshots(source: State, target: State) -> None:

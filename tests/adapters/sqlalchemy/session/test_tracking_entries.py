@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pragmatic_ddd_app import AggregateRoot, Versioned, invariant
 from tests.adapters.sqlalchemy.session.programs.tracking_entries import (
     Box,
+    Checked,
     Crate,
     Note,
     Rack,
@@ -155,6 +156,29 @@ def test_a_class_becomes_a_child_after_its_configuration(session, is_backref):
     session.commit()
 
     assert version(session) == before + 1
+
+
+def test_a_class_gains_a_child_after_it_has_raised_an_event(session):
+    base = orm.declarative_base()
+
+    class UsedShelf(base, Versioned, AggregateRoot, name="entries.used-shelf"):
+        __tablename__ = "shelves"
+        id = orm.mapped_column(sa.Integer, primary_key=True)
+
+    class LateBox(base):
+        __table__ = Box.__table__.to_metadata(base.metadata)
+
+    shelf = session.get(UsedShelf, 1)
+    shelf.collect_event(Checked(aggregate_id=1))
+    session.commit()
+    UsedShelf.boxes = orm.relationship(LateBox)
+
+    change(shelf.boxes[0])
+    labels = shelf.boxes[0].labels
+    shelf.collect_event(Checked(aggregate_id=1))
+    session.commit()
+
+    assert session.scalar(sa.select(LateBox.labels)) == labels
 
 
 def test_loading_an_unrelated_class_with_an_invariant_is_rejected(session):
