@@ -32,6 +32,8 @@ class PostgreSqlRollbackRules(IRollbackRules):
 
 def _transaction_status(connection: sa.Connection) -> int | None:
     """Return the driver's cached transaction status, or ``None`` if it has none."""
-    info = getattr(connection.connection.driver_connection, "info", None)
+    driver = connection.connection.driver_connection
+    # psycopg's ``info`` would create two objects for each call.
+    info = getattr(driver, "pgconn", None) or getattr(driver, "info", None)
     status: int | None = getattr(info, "transaction_status", None)
     return status
