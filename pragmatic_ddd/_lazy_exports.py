@@ -30,6 +30,8 @@ def defer(package: str) -> bool:
     It is impossible without the source file, as in a frozen application. A deferred name must not
     be that of a submodule, which would hide it.
     """
+    if _may_fake_datetime():
+        return False
     namespace = vars(sys.modules[package])
     try:
         source = Path(namespace["__file__"]).with_suffix(".py").read_bytes()
@@ -57,6 +59,16 @@ def defer(package: str) -> bool:
 def expose_submodules(package: str) -> None:
     """Make ``package.module`` work without its import, as it did when every module was loaded."""
     vars(sys.modules[package])["__getattr__"] = lambda name: _submodule(package, name)
+
+
+def _may_fake_datetime() -> bool:
+    """Return whether this may be a test that uses freezegun.
+
+    It replaces ``datetime``, and then reads every name of every module. The modules that this would
+    import would keep the fake class, so the serializer would reject the real one from then on.
+    """
+    is_test = any(name in sys.modules for name in ("pytest", "unittest", "freezegun"))
+    return is_test and importlib.util.find_spec("freezegun") is not None
 
 
 def _import(module: str) -> ModuleType:

@@ -88,6 +88,13 @@ def handle_a_job_and_an_event(url):
         assert typing.get_type_hints(method)
 
 
+def import_beside_freezegun(folder):
+    sys.path.append(folder)
+    for name in ("pragmatic_ddd_app", "pragmatic_ddd_sqlalchemy"):
+        package = importlib.import_module(name)
+        assert set(package.__all__) <= vars(package).keys()
+
+
 def import_without_sources():
     with mock.patch.object(Path, "read_bytes", side_effect=FileNotFoundError):
         import pragmatic_ddd_app
