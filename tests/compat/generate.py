@@ -44,9 +44,8 @@ def main(release, *names: str):
 
 def _public_api(release, tree):
     """Return the blocks that the snapshot of no earlier release has."""
-    files = [RELEASED / each / "public_api.txt" for each in RELEASES[: RELEASES.index(release)]]
-    known = {block for file in files for block in public_api.read_blocks(file)}
-    return "\n\n".join(each for each in public_api.snapshot(tree) if each not in known) + "\n"
+    earlier = RELEASES[: RELEASES.index(release)]
+    return "\n\n".join(public_api.new_blocks(tree, earlier)) + "\n"
 
 
 def _is_at_least(release, first):

@@ -8,14 +8,20 @@ the class of that result, whatever its name and module are.
 import importlib
 import inspect
 import pkgutil
-import re
 from collections import defaultdict
 from inspect import Parameter
 
 from tests.compat.returned_types import constructor_attributes, is_of_the_library, returned_classes
+from tests.compat.sample import RELEASED
 
-_IMPORT = re.compile(r"from (?P<module>pragmatic_ddd[\w.]*) import (?P<names>\([^)]*\)|.*)")
-_TABLE_ROW = re.compile(r"\|(?P<names>[^|\n]*)\| `(?P<module>pragmatic_ddd[\w.]*)` \|")
+# The modules whose `__all__` is a promise. "What is stable" in the manual lists the same ones.
+_EXPORTING_MODULES = (
+    "pragmatic_ddd/**/__init__.py",
+    "pragmatic_ddd/errors.py",
+    "adapters/*/__init__.py",
+    "adapters/*/column_types/__init__.py",
+    "adapters/pragmatic_ddd_sqlalchemy/errors.py",
+)
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _ABSTRACT = "abstract "
@@ -24,16 +30,23 @@ _STEP = "->"
 _OPERATIONS = "pragmatic_ddd_sqlalchemy.operations"
 
 
-def snapshot(root):
+def public_paths(root, releases):
+    """Return the import paths that an ``__all__`` lists, or that one of ``releases`` promised."""
+    return {*_exported_paths(root), *_exported_operations(root), *_released_paths(releases)}
+
+
+def new_blocks(root, releases):
+    """Return the blocks of the tree at ``root`` that none of the earlier ``releases`` has."""
+    known = set(_released_blocks(releases))
+    return [block for block in snapshot(root, releases) if block not in known]
+
+
+def snapshot(root, releases):
     """Return the blocks of the tree at ``root``, which must be the one that is imported."""
     paths = defaultdict(set)
-    for module, name in _candidates(root):
-        value = getattr(importlib.import_module(module), name, None)
-        if value is None:
-            continue
-        for home in (module, getattr(value, "__module__", module)):
-            if home.startswith("pragmatic_ddd") and hasattr(importlib.import_module(home), name):
-                paths[name, id(value)].add(f"{home}:{name}")
+    for path in {*_exported_paths(root), *_released_paths(releases)}:
+        name = path.partition(":")[2]
+        paths[name, id(pkgutil.resolve_name(path))].add(path)
     groups = sorted(map(sorted, paths.values()))
     blocks = [_block(group, members(pkgutil.resolve_name(group[0]))) for group in groups]
     return blocks + sorted(_reachable_blocks(root, [group[-1] for group in groups]))
@@ -155,24 +168,26 @@ def incompatibilities(lines, value):
     yield from (f"{name} is a new abstract method" for name in sorted(new_abstract))
 
 
-def _candidates(root):
-    for base, pattern in [
-        (root, "pragmatic_ddd/**/__init__.py"),
-        (root / "adapters", "*/__init__.py"),
-        (root / "adapters", "*/column_types/__init__.py"),
-    ]:
-        for path in base.glob(pattern):
-            package = importlib.import_module(".".join(path.parent.relative_to(base).parts))
-            for name in getattr(package, "__all__", ()):
-                yield package.__name__, name
-    for path in root.glob("pragmatic_ddd/testing/*.py"):
-        for name in re.findall(r"(?m)^class (\w+Contract)\b", path.read_text()):
-            yield f"pragmatic_ddd.testing.{path.stem}", name
-    for pattern in ("README.md", "docs/**/*.md", "examples/**/*.py"):
-        text = "\n".join(path.read_text() for path in root.glob(pattern))
-        for mention, word in [(_IMPORT, r"\w+"), (_TABLE_ROW, r"`(\w+)")]:
-            for found in mention.finditer(text):
-                yield from ((found["module"], name) for name in re.findall(word, found["names"]))
+def _exported_paths(root):
+    for pattern in _EXPORTING_MODULES:
+        for file in root.glob(pattern):
+            dotted = ".".join(file.relative_to(root).with_suffix("").parts)
+            module = dotted.removeprefix("adapters.").removesuffix(".__init__")
+            for name in getattr(importlib.import_module(module), "__all__", ()):
+                yield f"{module}:{name}"
+
+
+def _released_blocks(releases):
+    for release in releases:
+        yield from read_blocks(RELEASED / release / "public_api.txt")
+
+
+def _released_paths(releases):
+    """Yield the released import paths, except those that ``_reachable_blocks`` describes."""
+    for block in _released_blocks(releases):
+        paths = block.partition("\n")[0]
+        if _STEP not in paths and not paths.startswith(f"{_OPERATIONS}:"):
+            yield from paths.split()
 
 
 def _is_enum_or_alias(value):
