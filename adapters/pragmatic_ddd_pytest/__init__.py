@@ -14,7 +14,7 @@ if importlib.util.find_spec("pytest") is not None:
     from pragmatic_ddd_pytest.plugin import (
         outbox_tester,
         pytest_fixture_setup,
-        pytest_runtest_call,  # noqa: F401  # pytest finds the hook here; it is not public
+        pytest_runtest_call,
         pytest_runtest_teardown,
     )
 
@@ -30,5 +30,6 @@ else:
 __all__ = [
     "outbox_tester",
     "pytest_fixture_setup",
+    "pytest_runtest_call",
     "pytest_runtest_teardown",
 ]

@@ -49,7 +49,7 @@ def test_pages_import_only_public_names(public):
         ("from pragmatic_ddd.errors import VersionMismatchError", True),
         ("from pragmatic_ddd_pytest import assert_events", True),  # released without an __all__
         ("from pragmatic_ddd.errors import (\n    DomainError,  # (a)\n    HasFix,\n)", False),
-        ("Write `from pragmatic_ddd_pytest import pytest_runtest_call`.", False),
+        ("Write `from pragmatic_ddd_pytest import lazy_imports`.", False),
         ("import pragmatic_ddd_pytest.rewriting", False),
     ],
 )
