@@ -13,6 +13,7 @@ from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, Events
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
+from pragmatic_ddd_sqlalchemy.session.children import registry_mappers
 
 _misuse = MisuseLog(__name__)
 
@@ -31,7 +32,7 @@ def shared_tables(name: str, declared: Sequence[Subscription]) -> list[str]:
     """Describe each table of a read model's classes that also holds a class that is not listed."""
     listed = {mapper for handler in declared if handler.name == name for mapper in handler.mappers}
     tables = {table for mapper in listed for table in mapper.tables}
-    others = {other for mapper in listed for other in mapper.registry.mappers} - listed
+    others = {other for mapper in listed for other in registry_mappers(mapper)} - listed
     problems = []
     for table in sorted(tables, key=str):
         sharing = [other for other in others if table in other.tables and _can_have_rows(other)]

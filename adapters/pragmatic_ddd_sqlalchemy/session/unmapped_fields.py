@@ -26,6 +26,7 @@ from pragmatic_ddd_sqlalchemy.session.children import (
     Relationship,
     declared_relationships,
     holds_children,
+    registry_mappers,
     root_mappers,
 )
 
@@ -249,7 +250,7 @@ def _children(parent: Mapper[Any]) -> Iterator[Mapper[Any]]:
 
 def _future_backrefs(mapper: Mapper[Any]) -> Iterator[tuple[str, Mapper[Any], dict[str, Any]]]:
     """Yield the name, target and options of each relationship that configuring will add."""
-    for other in mapper.registry.mappers:
+    for other in registry_mappers(mapper):
         for relationship in () if other.configured else declared_relationships(other):
             backref = relationship.backref
             if backref and (target := _target(relationship)) and mapper.isa(target):
@@ -261,7 +262,7 @@ def _target(relationship: Relationship) -> Mapper[Any] | None:
     """Resolve a relationship's target. Reading its ``mapper`` would configure all mappers."""
     target: Any = relationship.argument  # a name, a class, a mapper, an alias or a function
     if isinstance(target, str):
-        for mapper in relationship.parent.registry.mappers:
+        for mapper in registry_mappers(relationship.parent):
             if f".{mapper.class_.__module__}.{mapper.class_.__name__}".endswith(f".{target}"):
                 return mapper
         return None

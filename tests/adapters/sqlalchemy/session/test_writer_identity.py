@@ -8,6 +8,7 @@ import types
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
+from sqlalchemy.ext.declarative import DeferredReflection
 
 import pragmatic_ddd_sqlalchemy as db
 from pragmatic_ddd import AggregateRoot, DomainEvent
@@ -275,3 +276,17 @@ def test_repr_shows_a_key_with_another_name(model):
     order = model.declare("orders", number=key(sa.Integer))
 
     assert repr(order(number=1, version=2)) == "Orders(id=1, version=2)"
+
+
+def test_an_unprepared_reflected_class_does_not_fail_a_commit(model):
+    class Legacy(DeferredReflection, model.base):
+        __tablename__ = "legacy"
+        id = sa.Column(sa.Integer, primary_key=True)
+
+    order = model.declare("orders", id=sa.Column(sa.String(9), primary_key=True))(id="a")
+    order.collect_event(Noted(aggregate_id="a"))
+
+    with model.sessions().begin() as session:
+        session.add(order)
+
+    assert model.store.backlog().pending == 1
