@@ -40,6 +40,8 @@ class InMemoryEventManager(EventManagerBase):
         published: The successfully published events, in order.
     """
 
+    _is_in_process = True  # for RelayService
+
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     metrics: IEventMetrics = attrs.field(
         factory=NoMetrics, validator=implements(IEventMetrics), kw_only=True

@@ -231,6 +231,8 @@ class ThreadPoolEventManager(EventManagerBase):
         metrics: Receives publish and consume metrics.
     """
 
+    _is_in_process = True  # for RelayService
+
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     config: LocalEventManagerConfig = attrs.field(
         factory=LocalEventManagerConfig, validator=of_type(LocalEventManagerConfig)

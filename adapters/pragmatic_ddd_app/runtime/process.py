@@ -55,6 +55,8 @@ class Runtime:
     timers: TimerLoop | None = None
     _broker_switch: BrokerSwitchWatch | None = None
 
+    _checks_subscribers = True  # so RelayService does not repeat the warning
+
     def __init__(
         self,
         wiring: Wiring,

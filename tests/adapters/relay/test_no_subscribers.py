@@ -1,0 +1,55 @@
+"""A relay process warns if its events can reach no subscriber."""
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.outbox import OutboxRelay
+from pragmatic_ddd_app import Application, DomainEvent
+from pragmatic_ddd_local import InMemoryEventManager, InMemoryOutboxStore, ThreadPoolEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_relay import RelayApplication, RelayService
+from tests.support.warning_codes import warning_codes
+
+
+class Paid(DomainEvent, name="relay.paid"):
+    pass
+
+
+class CustomEventManager(InMemoryEventManager):
+    pass
+
+
+@pytest.fixture(autouse=True)
+def _keep_signal_handlers(monkeypatch):
+    monkeypatch.setattr(RelayService, "_install_signal_handlers", lambda _: None)
+
+
+@pytest.mark.parametrize(
+    ("kind", "subscribes", "expected"),
+    [
+        (InMemoryEventManager, False, ["no-subscribers"]),
+        (ThreadPoolEventManager, False, ["no-subscribers"]),
+        (InMemoryEventManager, True, []),
+        (CustomEventManager, False, []),
+    ],
+)
+def test_an_in_process_event_manager_needs_a_subscriber(kind, subscribes, expected, caplog):
+    events = kind(OrjsonEventSerializer(EventTypeRegistry(Paid)))
+    if subscribes:
+        events.register_subscriber("audit", Paid, lambda _: None)
+    relay = OutboxRelay(store=InMemoryOutboxStore(), publisher=events)
+    application = RelayApplication(relay=relay, lifecycles=[events])
+
+    assert RelayService(application=application).run_once() == 0
+    assert warning_codes(caplog) == expected
+
+
+def test_an_application_warns_only_once(tmp_path, caplog):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    metadata = sa.MetaData()
+    app = Application(engine, metadata=metadata, events=[Paid])
+    metadata.create_all(engine)
+
+    assert RelayService(application=app.relay_application()).run_once() == 0
+    assert warning_codes(caplog) == ["no-subscribers"]
+    engine.dispose()
