@@ -111,8 +111,8 @@ def _run(
         )
     if plan.unverifiable:
         print_remark(
-            f"warning: {plan.unverifiable} unfinished event(s) are older than durable.retention. "
-            "If the other name has handled them, they run again, unless you skip them"
+            f"warning: {plan.unverifiable} unfinished event(s) are older than durable.retention "
+            "or 7 days. If the other name has handled them, they run again, unless you skip them"
         )
     if plan.targets and not dry_run:
         try:

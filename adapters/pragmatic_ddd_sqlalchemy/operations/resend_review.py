@@ -13,6 +13,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import counted
+from pragmatic_ddd.application.durable.config import BASE_RETENTION
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
@@ -25,8 +26,6 @@ from pragmatic_ddd_sqlalchemy.store.archives import find_archive
 from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
-# The default of durable.retention, which may have purged rows before the setting was raised.
-_DEFAULT_RETENTION = dt.timedelta(days=7)
 _SHORTEST_RETENTION = dt.timedelta(hours=1)
 # Purging continues while a resent event is on its way, and while an operator reads the error.
 _MARGIN = dt.timedelta(minutes=10)
@@ -114,7 +113,7 @@ class ResendReviewer:
             )
         if self.consumers.has_broker and (old := self.transactions.read(self._count_old)):
             warnings.append(
-                f"the range has {counted(old, 'event')} older than {_DEFAULT_RETENTION.days} days, "
+                f"the range has {counted(old, 'event')} older than {BASE_RETENTION.days} days, "
                 "the default durable.retention: consumers in other databases cannot be checked, "
                 "and may handle such events again"
             )
@@ -157,7 +156,7 @@ class ResendReviewer:
         return count
 
     def _count_old(self, connection: sa.Connection) -> int:
-        is_old = self._is_stored_before(self.now - _DEFAULT_RETENTION)
+        is_old = self._is_stored_before(self.now - BASE_RETENTION)
         query = self._sql.select(self._range, sa.func.count()).where(is_old)
         return int(connection.execute(query).scalar_one())
 
@@ -218,7 +217,7 @@ class ResendReviewer:
     ) -> dt.datetime:
         """Return a time after which no finished delivery of a group has been purged."""
         retention = self.consumers.durable_retentions.get(group, _SHORTEST_RETENTION)
-        horizon = self.now - min(retention, _DEFAULT_RETENTION)
+        horizon = self.now - min(retention, BASE_RETENTION)
         delivery = tables.deliveries.c
         # A delivery that is still there shows that the purge has not reached its time.
         for subscriber in subscribers:

@@ -9,12 +9,16 @@ import attrs
 from pragmatic_ddd.application.arguments import between, check_type, of_type, safe_repr
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
 MAX_DELAY: Final = dt.timedelta(days=3650)
 MAX_TIMEOUT: Final = dt.timedelta(days=30)
 MAX_BATCH_SIZE: Final = 1000
 MAX_CONCURRENCY: Final = 1000
+# Even with a longer retention, older deliveries may be gone: purged before it was raised, or by a
+# process of a release whose default does not follow outbox.retention.
+BASE_RETENTION: Final = dt.timedelta(days=7)
 
 _MILLISECOND = dt.timedelta(milliseconds=1)
 _HOUR = dt.timedelta(hours=1)
@@ -30,6 +34,7 @@ class DurableConfig:
         poll_interval: The maximum time between two polls for deliveries and timers that another
             process has stored.
         retention: How long finished deliveries are kept, which is the deduplication window.
+            If it is not set, ``bind`` takes the longer of 7 days and ``outbox.retention``.
         shutdown_timeout: How long a shutdown waits for running handlers.
         receive: If false, the subscribers handle what is stored, and leave new events on the
             broker. This drains the tables before a switch back.
@@ -50,7 +55,7 @@ class DurableConfig:
         default=dt.timedelta(seconds=1), validator=between(_MILLISECOND, _HOUR)
     )
     retention: dt.timedelta = attrs.field(
-        default=dt.timedelta(days=7), validator=between(_HOUR, MAX_DELAY)
+        default=BASE_RETENTION, validator=between(_HOUR, MAX_DELAY)
     )
     shutdown_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=20), validator=between(dt.timedelta(), 24 * _HOUR)
@@ -71,7 +76,11 @@ class DurableConfig:
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:
         """Read the settings, or raise ``ConfigurationError``."""
-        return bind(cls, source, prefix="durable")
+        config = bind(cls, source, prefix="durable")
+        if source.get("durable.retention") is not None:
+            return config
+        retention = max(config.retention, OutboxRelayConfig.bind(source).retention)
+        return attrs.evolve(config, retention=min(retention, MAX_DELAY))
 
 
 def _exception_classes(given: Iterable[type[Exception]]) -> tuple[type[Exception], ...]:

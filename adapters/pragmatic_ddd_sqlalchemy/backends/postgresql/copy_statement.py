@@ -16,6 +16,7 @@ from typing import Any, TypedDict
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.durable.config import BASE_RETENTION
 from pragmatic_ddd.domain.identifiers import derived_uuid7_text
 from pragmatic_ddd.ports.deliveries import (
     MAX_CLAIM_BYTES,
@@ -36,7 +37,6 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, DUE, UNSENT
 from pragmatic_ddd_sqlalchemy.rows import as_json, claimed_of, message_of
 from pragmatic_ddd_sqlalchemy.sql import column_names, render
 
-_EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 _MAX_ROWS = 1000
 # Headers as the library writes them. A claim dead-letters a row whose headers are unreadable.
 _STRING = r'"(?:[^"\\\u0001-\u001f]|\\["\\bfnrt]|\\u[0-9a-f]{4})*"'
@@ -285,7 +285,7 @@ def _oldest_id(now: dt.datetime, retention: dt.timedelta) -> str:
     server cannot compute that id. But the other delivery is younger than the id that they share, so
     it is still there unless that id is older than the retention. Half of it allows for clock skew.
     """
-    return derived_uuid7_text(now - min(retention / 2, now - _EPOCH))
+    return derived_uuid7_text(now - min(retention, BASE_RETENTION) / 2)
 
 
 def _items(array: str | None) -> list[Any]:

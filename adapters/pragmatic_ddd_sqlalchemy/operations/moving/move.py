@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.durable.config import BASE_RETENTION
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
@@ -322,7 +323,8 @@ class SubscriberMove:
         if self.rename is None or (self.group, self.rename.new) not in registered:
             return 0
         table = self.tables.deliveries
-        is_old = table.c.created_at < database_time(connection, table) - self.retention
+        retention = min(self.retention, BASE_RETENTION)
+        is_old = table.c.created_at < database_time(connection, table) - retention
         return self._count(connection, [*targets, *targets.values()], UNFINISHED, is_old)
 
     def _count(

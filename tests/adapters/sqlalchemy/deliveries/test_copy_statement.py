@@ -14,6 +14,7 @@ from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.outbox_copy import CopyRequest
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
+from pragmatic_ddd_sqlalchemy.backends.postgresql.copy_statement import _oldest_id
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.sqlalchemy.deliveries.test_single_statements import WAITING_FOR_LOCK
 from tests.adapters.sqlalchemy.durable.service import (
@@ -204,6 +205,13 @@ def test_an_event_that_may_be_stored_under_a_derived_id_is_left_to_a_claim(relay
 
     assert relay.copy().needs_claim
     assert relay.sent() == ""
+
+
+@pytest.mark.usefixtures("database")
+def test_a_copy_does_not_rely_on_a_retention_above_seven_days():
+    now = dt.datetime.now(dt.UTC)
+
+    assert _oldest_id(now, dt.timedelta(days=30)) > derived_uuid7_text(now - dt.timedelta(days=4))
 
 
 def test_a_late_version_is_left_to_the_path_that_warns_of_it(relay):

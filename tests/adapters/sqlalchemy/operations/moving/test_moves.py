@@ -338,7 +338,8 @@ def test_a_merge_repeats_nothing_and_reports_the_damage(store_of, release, comma
         connection.execute(sa.delete(TABLES.deliveries).where(only_old | only_new))
 
     command(release("new"), RENAME).assert_error(1, "pass --merge")
-    result = command(release("new"), f"{RENAME} --merge --force --json")
+    app = release("new", settings={"durable.retention": "30d"})  # perhaps raised only today
+    result = command(app, f"{RENAME} --merge --force --json")
 
     assert backlog(store, "new") == ["a1 a3", "b1 b2", "d2"]
     counts = ("duplicates", "handled_twice", "overtaken_aggregates", "unverifiable")
