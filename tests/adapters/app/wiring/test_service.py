@@ -33,6 +33,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
 )
 from tests.support.servers import redis_url
+from tests.support.warning_codes import warning_codes
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 _SLOW_SERVERS = [
@@ -226,6 +227,32 @@ def test_a_second_service_needs_its_own_outbox_table(new_service, new_engine, da
 
     assert notes(database) == ["billing", "waiting", "shop"]
     assert warnings_in(caplog) == []
+
+
+@on_sqlite_and_slowly_on_servers
+@pytest.mark.service("redis")
+def test_a_relay_warns_of_another_topic_in_its_outbox(new_service, database, caplog):
+    topic = f"service-{uuid.uuid4().hex}"
+    shop = new_service(broker=redis_url(), topic=topic)
+    run(shop, "handled")
+
+    def start_billing(topic, roles="relay"):
+        caplog.clear()
+        options = {"broker": redis_url(), "topic": topic, "roles": roles, "routers": []}
+        with new_service("billing", **options) as billing:
+            assert billing.wait_until_idle(PATIENCE)
+        return warning_codes(caplog)
+
+    assert start_billing(topic) == []
+    assert start_billing(f"{topic}-billing", roles="write") == []
+
+    commit(shop, "lost")
+    codes = start_billing(f"{topic}-billing")
+    assert rows(database, f"SELECT 1 FROM outbox_message WHERE receipt LIKE '%{topic}-billing%'")
+    assert codes == ["shared-outbox"]
+
+    change(database, shop.store.table, message_id=shop.store.table.c.id)  # from another outbox
+    assert start_billing(f"{topic}-billing") == []
 
 
 def test_a_group_that_is_served_elsewhere_is_accepted(new_service):
