@@ -15,6 +15,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import sqlalchemy as sa
@@ -58,6 +59,11 @@ def new_order(number: int) -> Order:
     address = "PO Box 7" if one_in(4, order.id) else "1 Main Street. Ring <b>twice</b>"
     order.submit(address, pay_within=dt.timedelta(minutes=30))
     return order
+
+
+async def place_orders(numbers: Sequence[int], work: AsyncUnitOfWork) -> None:
+    for number in numbers:
+        work.add(new_order(number))
 
 
 async def pay(event: PaymentRequested, work: AsyncUnitOfWork) -> None:
@@ -112,8 +118,7 @@ def handled_by_billing(app: Application[AsyncEngine]) -> sa.Insert:
 
 async def add_history(app: Application[AsyncEngine]) -> None:
     """Store orders and backdate their events as handled, so that the charts are not empty."""
-    async with app.session() as session, session.begin():
-        session.add_all(map(new_order, range(HISTORY_ORDERS)))
+    await app.execute(place_orders, range(HISTORY_ORDERS))
     outbox, now = app.store.table, dt.datetime.now(dt.UTC).replace(tzinfo=None)
     rows = []
     for index in range(HISTORY_ORDERS * 3):
@@ -143,8 +148,7 @@ async def take_orders(
     async with app.lifespan():
         started.set()
         for number in itertools.count(1):
-            async with app.session() as session, session.begin():
-                session.add(new_order(HISTORY_ORDERS + number))
+            await app.execute(place_orders, [HISTORY_ORDERS + number])
             await asyncio.to_thread(app.wait_until_idle)  # do not overload a slow machine
             delay = 0 if number < FIRST_ORDERS else chance.uniform(1, 3)
             if await asyncio.to_thread(stop.wait, delay):

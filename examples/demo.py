@@ -13,9 +13,9 @@ from examples.checkout.composition_root import create_app
 from examples.checkout.contracts import PaymentRefunded
 from examples.checkout.database import metadata
 from examples.checkout.orders.domain import Money, Order, OrderedItem
-from examples.checkout.payments import Payment
+from examples.checkout.payments import Payment, record_payment
 from examples.checkout.settings import Settings
-from pragmatic_ddd_app import Application, DomainEvent, Retry
+from pragmatic_ddd_app import Application, AsyncUnitOfWork, DomainEvent, Retry
 
 TEACUPS = OrderedItem(sku="teacup", quantity=2, unit_price=Money.of("12.50 EUR"))
 
@@ -30,17 +30,16 @@ class Shop:
     paid_out: list[str] = attrs.field(factory=list)
 
     async def order(self, order_id: str, address: str, seconds_to_pay: int = 1800) -> None:
-        order = Order.place(order_id, "customer-1", [TEACUPS])
-        order.submit(address, dt.timedelta(seconds=seconds_to_pay))
-        async with self.app.unit_of_work() as work:
+        async def place_and_submit(new_id: str, work: AsyncUnitOfWork) -> None:
+            order = Order.place(new_id, "customer-1", [TEACUPS])
+            order.submit(address, dt.timedelta(seconds=seconds_to_pay))
             work.add(order)
-            await work.commit()
+
+        await self.app.execute(place_and_submit, order_id)
         await self.idle()
 
     async def pay(self, order_id: str) -> None:
-        async with self.app.unit_of_work() as work:
-            (await work.get(Payment, order_id)).receive()
-            await work.commit()
+        await self.app.execute(record_payment, order_id)
         await self.idle()
 
     async def pay_out(self, event: PaymentRefunded) -> None:

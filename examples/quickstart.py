@@ -4,19 +4,14 @@ In a clone, run pip install ".[app]", then run this file with python.
 """
 
 import tempfile
+from dataclasses import dataclass
 from pathlib import Path
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd_app import (
-    AggregateRoot,
-    Application,
-    DomainError,
-    DomainEvent,
-    Router,
-    Versioned,
-)
+from pragmatic_ddd import AggregateRoot, DomainError, DomainEvent, IUnitOfWork, invariant
+from pragmatic_ddd_app import Application, Router, Versioned
 
 
 class OrderPlaced(DomainEvent, name="shop.order.placed"):
@@ -49,6 +44,24 @@ class Order(Base, Versioned, AggregateRoot, name="shop.order"):
         self.paid = True
         self.collect_event(OrderPaid(aggregate_id=self.id, total_cents=self.total_cents))
 
+    @invariant("the total must be positive, not {total_cents}")
+    def has_positive_total(self) -> bool:
+        return self.total_cents > 0
+
+
+@dataclass(frozen=True)
+class PlaceOrder:
+    order_id: str
+    total_cents: int
+
+
+def place_order(command: PlaceOrder, work: IUnitOfWork) -> None:
+    work.add(Order.place(command.order_id, command.total_cents))
+
+
+def pay_order(order_id: str, work: IUnitOfWork) -> None:
+    work.get(Order, order_id).pay()
+
 
 router = Router()
 
@@ -70,13 +83,9 @@ def main(folder: Path) -> None:
     Base.metadata.create_all(engine)  # the orders and the library's tables
 
     with app:
-        # Each commit stores the order and its event atomically.
-        with app.unit_of_work() as work:
-            work.add(Order.place("order-1", total_cents=42_00))
-            work.commit()
-        with app.unit_of_work() as work:
-            work.get(Order, "order-1").pay()
-            work.commit()
+        # Each command stores the order and its event in one transaction.
+        app.execute(place_order, PlaceOrder("order-1", total_cents=42_00))
+        app.execute(pay_order, "order-1")
         # Events are published in the background. Wait only to print their final status.
         app.wait_until_idle()
 

@@ -1,5 +1,7 @@
 """Wire the ports in a punq composition root, with the in-memory event manager or RocketMQ.
 
+This is the alternative to ``Application.service``; for a new service, start with quickstart.py.
+
 In a clone, run pip install ".[app]", then run this file with python. It needs no server. To send
 the event through RocketMQ instead, set ROCKETMQ_NAME_SERVER=127.0.0.1:9876.
 """

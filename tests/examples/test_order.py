@@ -13,12 +13,10 @@ from examples.checkout.orders.domain import (
     Order,
     OrderedItem,
     OrderEvent,
-    OrderOperations,
-    OrderRules,
+    OrderStatusError,
 )
-from examples.checkout.orders.domain.order_rules import MOST_PIECES, RULES_OF
-from pragmatic_ddd.domain import MessageCode
-from pragmatic_ddd.errors import BrokenRuleAggregateError, BrokenRuleError
+from examples.checkout.orders.domain.order import MOST_PIECES
+from pragmatic_ddd.errors import BrokenRuleAggregateError
 
 TEACUP = OrderedItem(sku="teacup", quantity=2, unit_price=Money.of("12.50 EUR"))
 SAUCER = OrderedItem(sku="saucer", quantity=1, unit_price=Money.of("4.00 EUR"))
@@ -75,17 +73,17 @@ ACTIONS: dict[str, Callable[[Order], None]] = {
 
 
 @pytest.mark.parametrize(
-    ("before", "asked", "message"),
+    ("before", "asked", "code"),
     [
-        ("submit", ["submit", "add", "cancel", "close"], OrderRules.ALREADY_SUBMITTED),
-        ("", ["ship", "abort"], OrderRules.NOT_SUBMITTED),
-        ("submit ship", list(ACTIONS), OrderRules.ALREADY_SHIPPED),
-        ("cancel", list(ACTIONS), OrderRules.ALREADY_CANCELLED),
-        ("close", list(ACTIONS), OrderRules.ALREADY_CANCELLED),
+        ("submit", ["submit", "add", "cancel", "close"], "shop.order.already-submitted"),
+        ("", ["ship", "abort"], "shop.order.not-submitted"),
+        ("submit ship", list(ACTIONS), "shop.order.already-shipped"),
+        ("cancel", list(ACTIONS), "shop.order.already-cancelled"),
+        ("close", list(ACTIONS), "shop.order.already-cancelled"),
     ],
 )
 def test_rejected_operation_leaves_the_order_unchanged(
-    before: str, asked: list[str], message: MessageCode
+    before: str, asked: list[str], code: str
 ) -> None:
     order = an_order()
     for step in before.split():
@@ -93,15 +91,15 @@ def test_rejected_operation_leaves_the_order_unchanged(
     was = order.status, list(order.lines), events_of(order), list(order.triggered_operations)
 
     for step in asked:
-        with pytest.raises(BrokenRuleError) as caught:
+        with pytest.raises(OrderStatusError) as caught:
             ACTIONS[step](order)
-        assert caught.value.code == message.code
+        assert caught.value.code == code
 
     assert (order.status, order.lines, events_of(order), list(order.triggered_operations)) == was
 
 
 def test_order_needs_at_least_one_line() -> None:
-    with pytest.raises(BrokenRuleAggregateError, match="no-lines"):
+    with pytest.raises(BrokenRuleAggregateError, match="has_lines"):
         Order.place("order-1", "ann", [])
 
 
@@ -112,17 +110,9 @@ def test_all_broken_line_rules_are_reported() -> None:
         Order.place("order-1", "ann", [too_many, DOLLAR_SAUCER])
 
     assert [(error.code, error.parameters) for error in caught.value] == [
-        ("shop.order.too-many-pieces", {"pieces": MOST_PIECES + 1}),
-        ("shop.order.mixed-currencies", {}),
+        ("is_within_limit", {"pieces": MOST_PIECES + 1}),
+        ("has_one_currency", {}),
     ]
-
-
-def test_every_message_and_operation_has_a_rule() -> None:
-    of_operations = {item.message for rules in RULES_OF.values() for item in rules}
-    of_invariants = {OrderRules.NO_LINES, OrderRules.TOO_MANY_PIECES, OrderRules.MIXED_CURRENCIES}
-
-    assert of_operations | of_invariants == set(OrderRules.messages())
-    assert {OrderOperations.PLACE, *RULES_OF} == set(OrderOperations.operations())
 
 
 def test_all_events_are_registered() -> None:

@@ -1,10 +1,11 @@
-"""Maps the library's exceptions to HTTP responses, in the format of FastAPI's own 422."""
+"""Maps exceptions to HTTP responses, in the format of FastAPI's own 422."""
 
 from http import HTTPStatus
 
 from fastapi import Request
 from fastapi.responses import JSONResponse
 
+from examples.checkout.orders.domain import OrderStatusError
 from pragmatic_ddd.errors import (
     AggregateNotFoundError,
     BrokenRuleAggregateError,
@@ -15,7 +16,7 @@ from pragmatic_ddd.errors import (
 STATUS_OF: dict[type[Exception], HTTPStatus] = {
     AggregateNotFoundError: HTTPStatus.NOT_FOUND,
     ConcurrencyError: HTTPStatus.CONFLICT,  # every attempt has lost to another transaction
-    BrokenRuleError: HTTPStatus.CONFLICT,  # RULES_OF: the order's status forbids the operation
+    OrderStatusError: HTTPStatus.CONFLICT,
     BrokenRuleAggregateError: HTTPStatus.UNPROCESSABLE_ENTITY,  # the order's invariants
 }
 
@@ -27,6 +28,8 @@ async def error_response(_request: Request, error: Exception) -> JSONResponse:
 
 
 def _detail(error: Exception) -> dict[str, str]:
+    if isinstance(error, OrderStatusError):
+        return {"type": error.code, "msg": str(error)}
     if isinstance(error, BrokenRuleError):
         return {"type": error.code, "msg": error.text}
     if isinstance(error, ConcurrencyError):  # its own message may name tables

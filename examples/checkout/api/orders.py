@@ -32,7 +32,7 @@ async def place_order(body: NewOrder, app: App) -> OrderView:
 
 @router.get("/orders/{order_id}")
 async def get_order(order_id: Id, app: App) -> OrderView:
-    async with app.unit_of_work() as work:
+    async with app.unit_of_work() as work:  # a query needs no command
         return _view(await work.get(Order, order_id))
 
 

@@ -61,11 +61,11 @@ def test_invalid_order_reports_every_error(client: TestClient, outbox: OutboxTes
         assert response.status_code == 422
         return error_types(response.json())
 
-    assert errors() == ["shop.order.no-lines"]
+    assert errors() == ["has_lines"]
     assert errors(CUP | {"unit_price": "0.001"}) == ["decimal_max_places"]
     assert errors(CUP | {"quantity": 144}, CUP | {"currency": "USD"}) == [
-        "shop.order.too-many-pieces",
-        "shop.order.mixed-currencies",
+        "is_within_limit",
+        "has_one_currency",
     ]
     assert not outbox.committed()
 
@@ -75,7 +75,7 @@ def test_invalid_line_is_not_added(client: TestClient, outbox: OutboxTester) -> 
 
     response = client.post(f"/orders/{order}/lines", json=CUP | {"currency": "USD"})
 
-    assert error_types(response.json()) == ["shop.order.mixed-currencies"]
+    assert error_types(response.json()) == ["has_one_currency"]
     assert client.get(f"/orders/{order}").json()["total"] == "25.00 EUR"
     assert [type(event) for event in outbox.committed()] == [OrderPlaced]
 

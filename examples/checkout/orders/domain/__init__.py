@@ -15,8 +15,7 @@ from examples.checkout.orders.domain.order_events import (
 from examples.checkout.orders.domain.order_line import OrderLine
 from examples.checkout.orders.domain.order_operations import OrderOperations
 from examples.checkout.orders.domain.order_repository import IOrderRepository
-from examples.checkout.orders.domain.order_rules import OrderRules
-from examples.checkout.orders.domain.order_status import OrderStatus
+from examples.checkout.orders.domain.order_status import OrderStatus, OrderStatusError
 
 EVENTS = (OrderPlaced, OrderLineAdded, OrderSubmitted, OrderShipped, OrderCancelled)
 
@@ -33,9 +32,9 @@ __all__ = [
     "OrderLineAdded",
     "OrderOperations",
     "OrderPlaced",
-    "OrderRules",
     "OrderShipped",
     "OrderStatus",
+    "OrderStatusError",
     "OrderSubmitted",
     "OrderedItem",
     "PaymentOverdue",

@@ -1,6 +1,6 @@
 """The order aggregate.
 
-Each method checks the rules for its operation, changes the state and collects an event. The
+Each method checks the order's status, changes the state and collects an event. The
 invariants are checked at every commit.
 """
 
@@ -21,10 +21,11 @@ from examples.checkout.orders.domain.order_events import (
 )
 from examples.checkout.orders.domain.order_line import OrderLine
 from examples.checkout.orders.domain.order_operations import OrderOperations
-from examples.checkout.orders.domain.order_rules import MOST_PIECES, RULES_OF, OrderRules
-from examples.checkout.orders.domain.order_status import OrderStatus
+from examples.checkout.orders.domain.order_status import OrderStatus, OrderStatusError
 from pragmatic_ddd import AggregateRoot, check_invariants, invariant
 from pragmatic_ddd.domain import EntityOperation
+
+MOST_PIECES = 100
 
 
 class Order(AggregateRoot, name="shop.order", operations=OrderOperations):
@@ -58,27 +59,27 @@ class Order(AggregateRoot, name="shop.order", operations=OrderOperations):
     def pieces(self) -> int:
         return sum(line.quantity for line in self.lines)
 
-    @invariant(OrderRules.NO_LINES)
+    @invariant("an order must have at least one line")
     def has_lines(self) -> bool:
         return bool(self.lines)
 
-    @invariant(OrderRules.TOO_MANY_PIECES)
+    @invariant(f"an order may have at most {MOST_PIECES} units, got {{pieces}}")
     def is_within_limit(self) -> bool:
         return self.pieces <= MOST_PIECES
 
-    @invariant(OrderRules.MIXED_CURRENCIES)
+    @invariant("an order must use one currency")
     def has_one_currency(self) -> bool:
         return len({line.unit_price.currency for line in self.lines}) <= 1
 
     def add_line(self, item: OrderedItem) -> None:
-        self._begin(OrderOperations.ADD_LINE)
+        self._begin(OrderOperations.ADD_LINE, requires=OrderStatus.PLACED)
         self.lines.append(OrderLine.of(item))
         check_invariants(self)  # as in place()
         self.collect_event(OrderLineAdded(aggregate_id=self.id, item=item, total=self.total))
 
     def submit(self, address: str, pay_within: dt.timedelta) -> None:
         """Start the checkout, which ends with ``ship`` or ``abort``."""
-        self._begin(OrderOperations.SUBMIT)
+        self._begin(OrderOperations.SUBMIT, requires=OrderStatus.PLACED)
         self.status = OrderStatus.SUBMITTED
         self.collect_event(
             OrderSubmitted(
@@ -87,24 +88,25 @@ class Order(AggregateRoot, name="shop.order", operations=OrderOperations):
         )
 
     def ship(self, tracking_code: str) -> None:
-        self._begin(OrderOperations.SHIP)
+        self._begin(OrderOperations.SHIP, requires=OrderStatus.SUBMITTED)
         self.status = OrderStatus.SHIPPED
         self.collect_event(OrderShipped(aggregate_id=self.id, tracking_code=tracking_code))
 
     def abort(self, reason: str) -> None:
-        self._begin(OrderOperations.ABORT)
+        self._begin(OrderOperations.ABORT, requires=OrderStatus.SUBMITTED)
         self._cancel(reason)
 
     def cancel(self, reason: str) -> None:
-        self._begin(OrderOperations.CANCEL)
+        self._begin(OrderOperations.CANCEL, requires=OrderStatus.PLACED)
         self._cancel(reason)
 
     def cancel_with_account(self) -> None:
-        self._begin(OrderOperations.CLOSE_ACCOUNT)
+        self._begin(OrderOperations.CLOSE_ACCOUNT, requires=OrderStatus.PLACED)
         self._cancel("the account was closed")
 
-    def _begin(self, operation: EntityOperation) -> None:
-        RULES_OF[operation].check(self.status).raise_if_broken()
+    def _begin(self, operation: EntityOperation, *, requires: OrderStatus) -> None:
+        if self.status is not requires:
+            raise OrderStatusError(self.status)
         self.record_operation(operation)  # the cause of the event that follows
 
     def _cancel(self, reason: str) -> None:
