@@ -5,6 +5,7 @@ import datetime as dt
 import importlib
 import inspect
 import re
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -210,3 +211,27 @@ def test_outbox_columns_are_listed_in_order() -> None:
     listed = [_name(row[0]) for row in _rows("table.md", 2)]
 
     assert listed == outbox_table(sa.MetaData()).columns.keys()
+
+
+def test_only_the_pages_about_releases_name_a_release() -> None:
+    """A code block may show the current version, as in a log line or a wheel's name."""
+    docs = _REFERENCE.parent
+    project = tomllib.loads((docs.parent / "pyproject.toml").read_text(encoding="utf-8"))
+    current = project["project"]["version"].partition(".dev")[0]
+    changelog = (docs.parent / "CHANGELOG.md").read_text(encoding="utf-8")
+    released = re.findall(r"^## \[?(\d+\.\d+\.\d+)", changelog, re.MULTILINE)
+    exempt = ("adr/", "changelog.md", "reference/benchmarks.md", "reference/compatibility.md")
+
+    mentions = []
+    for page in sorted(docs.rglob("*.md")):
+        name = page.relative_to(docs).as_posix()
+        if name.startswith(exempt):
+            continue
+        for index, text in enumerate(page.read_text(encoding="utf-8").split("```")):
+            is_code = index % 2 == 1
+            rejected = {*released} - {current} if is_code else {*released, current}
+            numbers = re.findall(r"\d+(?:\.\d+)+", text)
+            mentions += [f"{name}: {number}" for number in numbers if number in rejected]
+
+    assert released
+    assert mentions == [], "move remarks on releases to reference/compatibility.md"
