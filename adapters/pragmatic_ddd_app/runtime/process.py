@@ -25,7 +25,7 @@ from pragmatic_ddd_app.registry.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.runtime.broker_switch import BrokerSwitchWatch
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
-from pragmatic_ddd_app.runtime.shared_outbox import warn_of_shared_outbox
+from pragmatic_ddd_app.runtime.shared_outbox import SharedOutboxWatch
 from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_app.wiring.cdc import confirmation_for, database_problem
@@ -186,9 +186,6 @@ class Runtime:
             self._mismatches.report_at_start()
         if self._broker_switch is not None:
             self._broker_switch.check_at_start()
-        relays = "relay" in self._roles and self._wiring.sends
-        if relays and self._wiring.messaging.has_broker and subscriptions.durable is not None:
-            warn_of_shared_outbox(self._wiring, subscriptions.durable)
         if subscriptions.jobs is not None:
             starting = subscriptions.run_by(self._roles, self._excluded)
             subscriptions.jobs.log_warnings(asks_broker=bool(self._roles), starting=starting)
@@ -245,6 +242,8 @@ class Runtime:
             if wiring.messaging.has_broker:
                 self._broker_switch = BrokerSwitchWatch(wiring, setup.tables.subscriptions)
                 checks.append(self._broker_switch.job)
+                if "relay" in roles and wiring.sends:
+                    checks.append(SharedOutboxWatch(wiring, setup).job)
             self.timers = TimerLoop(
                 firing,
                 self._transactions,

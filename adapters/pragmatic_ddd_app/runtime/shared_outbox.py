@@ -1,55 +1,88 @@
-"""Warns a relay that its outbox table also holds the events of a service with another topic.
+"""Warns a relay that another relay sends the rows of its outbox table to a different topic.
 
 Neither a row nor a subscription names its topic, so the evidence is another group's delivery.
+A renamed topic leaves such deliveries too, but gets no new ones once its deploy has ended.
 """
 
+import datetime as dt
 import logging
-from typing import Any
+from collections.abc import Iterator
 
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.periodic import Job
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
+from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 
 _logger = logging.getLogger(__name__)
 _misuse = MisuseLog(__name__)
 
+_INTERVAL = dt.timedelta(minutes=1)
+_DEPLOY_TIME = dt.timedelta(minutes=5)
 
-def warn_of_shared_outbox(wiring: Wiring, setup: DurableSetup) -> None:
-    """Check the last event that each subscriber has handled. Never raises."""
-    try:
-        wiring.limited_store().inspect(lambda connection: _check(wiring, setup, connection))
-    except Exception as error:  # noqa: BLE001  # a missing grant or topic must not fail the start
+
+class SharedOutboxWatch:
+    """Watches the last event that each subscriber of another group has handled.
+
+    Attributes:
+        job: Repeats the check, which takes two index lookups for each such subscriber.
+    """
+
+    def __init__(self, wiring: Wiring, setup: DurableSetup) -> None:
+        self._wiring = wiring
+        self._setup = setup
+        self._noticed_at: dict[str, dt.datetime] = {}  # by topic, in database time
+        self._has_warned = False
+        self.job = Job(self._check, self._report_error, first_delay=_INTERVAL)
+
+    def _check(self) -> dt.timedelta:
+        if not self._has_warned:
+            self._wiring.limited_store().inspect(self._compare)
+        return _INTERVAL
+
+    def _compare(self, connection: sa.Connection) -> None:
+        outbox = self._wiring.store.table
+        query = sa.select(outbox.c.event_type, outbox.c.created_at)
+        for group, topic, message_id in self._last_handled(connection):
+            row = connection.execute(query.where(outbox.c.message_id == message_id)).first()
+            if row is None:
+                continue
+            targets = self._wiring.messaging.topics([(row.event_type, None)])
+            if not targets or topic in targets:
+                continue
+            if topic not in self._noticed_at:
+                self._noticed_at[topic] = database_time(connection, outbox)
+            elif utc(row.created_at) > self._noticed_at[topic] + _DEPLOY_TIME:
+                _misuse.always("shared-outbox").warn(
+                    "%s",
+                    f"group {group!r} receives {row.event_type} from table {outbox.fullname} on "
+                    f"topic {topic}, but this relay sends such rows to {targets[0]}, where that "
+                    "group can miss them: give each service its own outbox table with store=, or "
+                    "the same topic",
+                )
+                self._has_warned = True
+                return
+
+    def _last_handled(self, connection: sa.Connection) -> Iterator[tuple[str, str, str]]:
+        """Yield the group, topic and message id of each delivery that came from a broker."""
+        tables = self._setup.tables
+        subscription = tables.subscriptions.c
+        delivery = tables.deliveries.c
+        names = sa.select(subscription.consumer_group, subscription.subscriber).distinct()
+        others = names.where(subscription.consumer_group != self._setup.group)
+        for group, name in connection.execute(others).all():
+            subscriber = SubscriberSql(tables, group, name)
+            query = subscriber.select([DeliveryStatus.DONE], delivery.topic, delivery.message_id)
+            last = connection.execute(query.order_by(delivery.status_at.desc()).limit(1)).first()
+            if last is not None and last.topic:
+                yield group, last.topic, last.message_id
+
+    def _report_error(self, error: BaseException) -> dt.timedelta:
+        # The other parts of the process report an outage, and a relay may lack the grants.
         _logger.debug("could not look for another service's events in the outbox: %r", error)
-
-
-def _check(wiring: Wiring, setup: DurableSetup, connection: sa.Connection) -> None:
-    names = setup.tables.subscriptions.c["consumer_group", "subscriber"]
-    subscribers = connection.execute(sa.select(*names).distinct()).all()
-    if all(group == setup.group for group, _ in subscribers):
-        return
-    outbox = wiring.store.table
-    delivery = setup.tables.deliveries.c
-    columns = delivery["consumer_group", "topic", "event_type", "message_id"]
-    latest: list[Any] = []  # rows
-    for group, name in subscribers:
-        query = SubscriberSql(setup.tables, group, name).select([DeliveryStatus.DONE], *columns)
-        if last := connection.execute(query.order_by(delivery.status_at.desc()).limit(1)).first():
-            latest.append(last)
-    # Services that shared a topic may be changing it together.
-    own_topics = {row.topic for row in latest if row.consumer_group == setup.group}
-    for group, topic, event_type, message_id in latest:
-        in_outbox = sa.select(outbox.c.id).where(outbox.c.message_id == message_id)
-        if not topic or topic in own_topics or connection.scalar(in_outbox) is None:
-            continue
-        if (targets := wiring.messaging.topics([(event_type, None)])) and topic not in targets:
-            _misuse.always("shared-outbox").warn(
-                "%s",
-                f"group {group!r} has received {event_type} from table {outbox.fullname} on topic "
-                f"{topic}, but this relay sends such rows to {targets[0]}, where that group can "
-                "miss them: give each service its own outbox table with store=, or the same topic",
-            )
-            return
+        return _INTERVAL

@@ -4,6 +4,7 @@ import asyncio
 import datetime as dt
 import inspect
 import logging
+import threading
 import typing
 import uuid
 
@@ -17,6 +18,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_app.moves import ApplicationMoves
+from pragmatic_ddd_app.runtime import shared_outbox
 from pragmatic_ddd_app.service_options import ServiceOptions
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
@@ -231,28 +233,39 @@ def test_a_second_service_needs_its_own_outbox_table(new_service, new_engine, da
 
 @on_sqlite_and_slowly_on_servers
 @pytest.mark.service("redis")
-def test_a_relay_warns_of_another_topic_in_its_outbox(new_service, database, caplog):
+def test_a_relay_warns_of_another_topic_in_its_outbox(new_service, database, caplog, monkeypatch):
     topic = f"service-{uuid.uuid4().hex}"
     shop = new_service(broker=redis_url(), topic=topic)
     run(shop, "handled")
+    checks = threading.Semaphore(0)
+    check = shared_outbox.SharedOutboxWatch._check
 
-    def start_billing(topic, roles="relay"):
+    def counted_check(watch):
+        delay = check(watch)
+        checks.release()
+        return delay
+
+    monkeypatch.setattr(shared_outbox.SharedOutboxWatch, "_check", counted_check)
+    monkeypatch.setattr(shared_outbox, "_INTERVAL", dt.timedelta(milliseconds=10))
+
+    def run_billing(topic):
         caplog.clear()
-        options = {"broker": redis_url(), "topic": topic, "roles": roles, "routers": []}
-        with new_service("billing", **options) as billing:
-            assert billing.wait_until_idle(PATIENCE)
+        while checks.acquire(blocking=False):
+            pass
+        with new_service("billing", broker=redis_url(), topic=topic, roles="relay", routers=[]):
+            assert all(checks.acquire(timeout=PATIENCE.total_seconds()) for _ in range(3))
         return warning_codes(caplog)
 
-    assert start_billing(topic) == []
-    assert start_billing(f"{topic}-billing", roles="write") == []
+    now = dt.datetime.now(dt.UTC)
+    change(database, shop.store.table, created_at=now + dt.timedelta(minutes=4))  # during a deploy
+    assert run_billing(f"{topic}-renamed") == []
 
-    commit(shop, "lost")
-    codes = start_billing(f"{topic}-billing")
-    assert rows(database, f"SELECT 1 FROM outbox_message WHERE receipt LIKE '%{topic}-billing%'")
-    assert codes == ["shared-outbox"]
+    change(database, shop.store.table, created_at=now + HOUR)
+    assert run_billing(topic) == []
+    assert run_billing(f"{topic}-billing") == ["shared-outbox"]
 
     change(database, shop.store.table, message_id=shop.store.table.c.id)  # from another outbox
-    assert start_billing(f"{topic}-billing") == []
+    assert run_billing(f"{topic}-billing") == []
 
 
 def test_a_group_that_is_served_elsewhere_is_accepted(new_service):
