@@ -147,7 +147,9 @@ class JavaTopicTests(ForeignTopicTests):
     @pytest.mark.slow
     def test_a_redrive_has_a_class_name_that_java_drops(self, application, topic):
         java, calls = JavaFormat({"Bill": Billed}, receive_as={Billed: ["ledger", "audit"]}), []
-        app = application(broker(self.over).one_attempt, events=[Billed], formats={topic: java})
+        app = application(
+            broker(self.over).one_attempt, events=[Billed], formats={topic: java}, durable=False
+        )
 
         app.subscriber("audit", event_type=Billed)(calls.append)  # no copy has its name
 

@@ -285,7 +285,8 @@ def test_the_relay_recovers_when_its_connection_goes_silent_with_rows_locked(
             observer.url.set(drivername=driver, port=gate.port),
             connect_args=without_tls.get(driver.partition("+")[2], {}),
         )
-        app = an_app(engine, settings=FAST_RETRIES | {"outbox.store-timeout": "2s"})
+        # With durable subscribers, PostgreSQL would copy the row in one statement, without a claim.
+        app = plain_app(engine, settings=FAST_RETRIES | {"outbox.store-timeout": "2s"})
         # asyncpg prepares a statement first, so its rows are locked only at the next one.
         gate.drop_open_connections(at_request=b"gaps AS" if "asyncpg" in driver else b"AS expired")
 

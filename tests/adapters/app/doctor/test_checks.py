@@ -306,8 +306,8 @@ class OwnMariaDb(MariaDb):
 @pytest.mark.slow
 @pytest.mark.service("mariadb")
 def test_missing_grants_and_a_read_only_server_on_mariadb(tmp_path):
-    def new_app(url):
-        return an_app(sa.create_engine(url, poolclass=sa.NullPool, isolation_level=READ_COMMITTED))
+    def new_app(url, factory=an_app):
+        return factory(sa.create_engine(url, poolclass=sa.NullPool, isolation_level=READ_COMMITTED))
 
     with Port.kept(1) as port, contextlib.ExitStack() as stack:
         server = Service(OwnMariaDb(tmp_path, port))

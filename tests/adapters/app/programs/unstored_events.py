@@ -34,5 +34,10 @@ def fail_a_request():
     web = flask.Flask("shop")
     web.teardown_appcontext(lambda _: request_session.close())
     request_session = app.session()
-    web.get("/")(lambda: enqueue(request_session, Mail()) or flask.abort(409))
+
+    @web.get("/")
+    def reject():
+        enqueue(request_session, Mail())
+        flask.abort(409)
+
     assert web.test_client().get("/").status_code == 409

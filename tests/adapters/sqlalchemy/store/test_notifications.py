@@ -289,6 +289,7 @@ def test_an_eager_publisher_without_a_relay_notifies_for_the_rows_it_leaves(tmp_
         app = an_app(
             engine,
             roles="write",
+            durable=False,
             event_manager=lambda serializer: Broker(InMemoryEventManager(serializer)),
             settings={"outbox.notify": True},
         )

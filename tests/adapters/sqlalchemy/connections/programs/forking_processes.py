@@ -120,8 +120,11 @@ def fork_while_a_thread_needs_two_connections():
 
 def crash():
     push_some("m", 49)
+    assert eager.wait_until_idle(seconds(40))
     shop.broker.pause_seconds = 3600
+    begun = shop.broker.begun
     push_some("hung", 1)
+    eventually(lambda: shop.broker.begun > begun)  # only then is the row certain to be claimed
     os._exit(0)
 
 
