@@ -70,17 +70,20 @@ def _parser() -> argparse.ArgumentParser:
 
 def _install(chosen: Sequence[Service]) -> bool:
     tasks = [_Task(service.name, service.install, "installed") for service in chosen]
-    return _run_with_dependencies(chosen, tasks)
+    return _run_with_dependencies(chosen, tasks, with_native_client=True)
 
 
 def _start(chosen: Sequence[Service]) -> bool:
     tasks = [_Task(service.name, service.start, "ready", service.url) for service in chosen]
-    return _run_with_dependencies(chosen, tasks)
+    # The manual starts a single broker, and its readers need no third-party binary.
+    return _run_with_dependencies(chosen, tasks, with_native_client=len(chosen) == len(services()))
 
 
-def _run_with_dependencies(chosen: Sequence[Service], tasks: Sequence[_Task]) -> bool:
+def _run_with_dependencies(
+    chosen: Sequence[Service], tasks: Sequence[_Task], *, with_native_client: bool
+) -> bool:
     needs = [service.server.packages for service in chosen]
-    if any(service.name.startswith("rocketmq") for service in chosen):
+    if with_native_client and any(service.name.startswith("rocketmq") for service in chosen):
         needs.append(native_library.needs())
         tasks = [*tasks, _Task("rocketmq library", native_library.provide, "ready")]
     if len(chosen) == len(services()) and debian.can_install():
