@@ -33,6 +33,7 @@ _UNCHECKED_STRINGS = {
     "tests/adapters/sqlalchemy/test_migrations.py": "fills in the template of a revision",
     "tests/compat/test_renamed_tests.py": "generates classes from the list of renamed tests",
     "tests/docs/test_named_tests.py": "has sample files that are only parsed",
+    "tests/docs/test_public_imports.py": "has sample pages that are only parsed",
     "tests/tooling/test_references.py": "has the samples for this check",
     "tests/wheel/test_wheel.py": "prints the location of the installed package",
 }

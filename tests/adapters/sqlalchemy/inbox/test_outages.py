@@ -195,7 +195,8 @@ def test_refused_login_is_an_outage(consumer):
         options["allow_public_key_retrieval"] = True
     consumer.connect(connect_args=options)
 
-    with pytest.raises(InboxUnavailableError, match="unknown_user"):
+    # MySQL gives an unknown user a random authentication plugin, which may be a disabled one.
+    with pytest.raises(InboxUnavailableError, match=r"unknown_user|Plugin .* is not loaded"):
         consumer.handle()
 
 
