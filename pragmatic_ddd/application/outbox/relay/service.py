@@ -189,7 +189,10 @@ class RelayService:
             "_is_in_process" in vars(relay.publisher.__class__)  # a subclass may send elsewhere
             and not cast("ISubscriberRegistry", relay.publisher).subscribers()
             and mode_of(relay.store) is OutboxMode.RELAY
-            and not any(hasattr(one, "_checks_subscribers") for one in self.application.lifecycles)
+            and not any(
+                hasattr(lifecycle, "_checks_subscribers")
+                for lifecycle in self.application.lifecycles
+            )
         ):
             _misuse.always("no-subscribers").warn(
                 "the relay's %s has no subscriber in this process, so events are marked as sent "
