@@ -268,6 +268,8 @@ class HandlerTransactions(Generic[WorkT]):
                 if not (self.is_lazy and isinstance(bind, sa.Engine)):
                     raise
                 if is_too_many_connections(error.__cause__) and time.monotonic() < wait_until:
+                    if guard.call is not None:
+                        guard.call.on_connection_refused()
                     self._wait_for_connection(bind, error)
                     guard.check_call()
                 elif _is_disconnect(error) and not has_reconnected and guard.drop_connection():

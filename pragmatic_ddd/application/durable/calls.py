@@ -44,6 +44,7 @@ class HandlerCall:
         timeout: The longest time that it may take.
         subscriber: The subscriber's name.
         uses_loop: Whether it runs on the event loop, at least in part.
+        on_connection_refused: Called each time that it is refused a connection and keeps waiting.
         tasks: How to cancel each task in which it runs, other than those that the handler creates.
         stack: Finds out where the handler is.
         interruption: Why the call was interrupted, if it was.
@@ -62,10 +63,12 @@ class HandlerCall:
         may_repeat: bool,
         subscriber: str = "",
         uses_loop: bool = False,
+        on_connection_refused: Callback = lambda: None,
     ) -> None:
         self.timeout = timeout
         self.subscriber = subscriber
         self.uses_loop = uses_loop
+        self.on_connection_refused = on_connection_refused
         self.tasks: dict[object, Callback] = {}
         self.stack = CallStack()
         self.interruption: Exception | None = None

@@ -39,6 +39,10 @@ class HandlerOutages:
             expires_at = max(expires_at, outage.expires_at)
         self._outages[handler] = _Outage(first_failed_at, now, expires_at)
 
+    def record_refusal(self, handler: DurableHandler) -> None:
+        """Count a refused connection as a failure, although the call is still trying to connect."""
+        self.record(handler, self.monotonic(), retry_in=dt.timedelta())
+
     def clear(self, handler: DurableHandler) -> None:
         """Note that a call has ended in any other way."""
         self._outages.pop(handler, None)

@@ -358,6 +358,9 @@ class _Attempt:
             may_repeat=self.throttle is None,
             subscriber=self.subscriber.name,
             uses_loop=self.handler.uses_loop,
+            on_connection_refused=functools.partial(
+                self.processor.outages.record_refusal, self.handler
+            ),
         )
 
     def _supervise(

@@ -10,6 +10,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd.application.durable import handler_outages
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd_app import Retry, SessionScope
 from pragmatic_ddd_sqlalchemy.connections import shortages, shrinking_pool
@@ -166,7 +167,10 @@ def test_the_listener_gives_way_and_returns_when_the_shortage_is_over(
 
 
 @on_postgresql
-def test_a_refused_handler_waits_instead_of_running_again(database, limited, new_engine, caplog):
+def test_a_refused_handler_waits_and_its_worker_is_not_ready_meanwhile(
+    database, limited, new_engine, caplog, monkeypatch
+):
+    monkeypatch.setattr(handler_outages, "_MIN_FAILING_SECONDS", 0.1)
     url = limited(10)
     engine = new_engine(url)
     worker = an_app(engine, POLLING, roles=["relay", "consume"])
@@ -182,8 +186,10 @@ def test_a_refused_handler_waits_instead_of_running_again(database, limited, new
     with worker:
         publish(an_app(new_engine(), roles="write"), "a1")
         eventually(lambda: "a handler is waiting" in caplog.text)
+        eventually(lambda: not worker.health().components["subscribers"].is_ready)
         set_limit(database, url, 10)
         eventually(lambda: states(database) == [("DONE", 0)])
+        eventually(lambda: worker.health().is_ready)
 
     assert (len(calls), notes(database)) == (1, ["a1"])
 
