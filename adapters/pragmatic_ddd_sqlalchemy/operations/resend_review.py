@@ -194,6 +194,8 @@ class ResendReviewer:
                 is_recent = delivery.status_at > self._sql.stored(expiry)
                 is_kept = delivery.status.not_in(_FINISHED) | is_recent
                 setting = f"durable.retention, now {_duration_text(retention)}"
+                if horizon > expiry:
+                    setting += ", which may have been shorter before"
             for subscriber, event_types in subscribers.items():
                 is_remembered = sa.exists().where(
                     delivery.message_id == self._outbox.c.message_id,

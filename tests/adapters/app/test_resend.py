@@ -121,7 +121,7 @@ def test_a_row_that_is_about_to_be_purged_does_not_count(engine):
 def test_a_longer_retention_counts_once_an_older_delivery_proves_it(engine, key):
     service = Service(engine, settings={key: "30d"})
     service.sent("purged or lost", 10)
-    with pytest.raises(ConfigurationError, match="allow_repeats"):
+    with pytest.raises(ConfigurationError, match=r"shorter before.*allow_repeats"):
         service.resend()
 
     service.handled("older", 11)
