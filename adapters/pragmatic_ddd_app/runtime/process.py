@@ -20,12 +20,12 @@ from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app.doctor.mismatch_log import MismatchLog
 from pragmatic_ddd_app.doctor.move_check import check_not_moved
+from pragmatic_ddd_app.doctor.shared_outbox import SharedOutboxWatch
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.registry.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.runtime.broker_switch import BrokerSwitchWatch
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
-from pragmatic_ddd_app.runtime.shared_outbox import SharedOutboxWatch
 from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_app.wiring.cdc import confirmation_for, database_problem

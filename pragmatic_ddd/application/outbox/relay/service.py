@@ -197,7 +197,8 @@ class RelayService:
             _misuse.always("no-subscribers").warn(
                 "the relay's %s has no subscriber in this process, so events are marked as sent "
                 "without being delivered: give the relay a broker's event manager, or register "
-                "the subscribers before it starts",
+                "the subscribers before it starts. Then recover those events with "
+                "`pragmatic-ddd resend`",
                 relay.publisher.__class__.__name__,
             )
 

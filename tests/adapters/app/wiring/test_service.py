@@ -17,8 +17,8 @@ from pragmatic_ddd.application.diagnosis import Severity
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_app.catalogue.model import catalogue_of
+from pragmatic_ddd_app.doctor import shared_outbox
 from pragmatic_ddd_app.moves import ApplicationMoves
-from pragmatic_ddd_app.runtime import shared_outbox
 from pragmatic_ddd_app.service_options import ServiceOptions
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
@@ -229,6 +229,26 @@ def test_a_second_service_needs_its_own_outbox_table(new_service, new_engine, da
 
     assert notes(database) == ["billing", "waiting", "shop"]
     assert warnings_in(caplog) == []
+
+
+@on_sqlite_and_slowly_on_servers
+@pytest.mark.service("redis")
+def test_doctor_warns_of_another_topic_before_the_second_service_starts(new_service, database):
+    topic = f"service-{uuid.uuid4().hex}"
+    shop = new_service(broker=redis_url(), topic=topic)
+    run(shop, "handled")
+
+    def problems(billing_topic):
+        billing = new_service("billing", broker=redis_url(), topic=billing_topic, routers=[])
+        results = {result.check: result for result in billing.run_checks(skip=["broker"])}
+        return [finding.problem for finding in results["deliveries"].findings]
+
+    assert problems(topic) == []
+    (problem,) = problems(f"{topic}-billing")
+    assert f"sends such rows to {topic}-billing" in problem
+
+    change(database, shop.store.table, created_at=dt.datetime.now(dt.UTC) - 2 * HOUR)
+    assert problems(f"{topic}-renamed") == []
 
 
 @on_sqlite_and_slowly_on_servers
