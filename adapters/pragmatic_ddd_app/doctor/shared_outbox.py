@@ -14,6 +14,7 @@ import sqlalchemy as sa
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.periodic import Job
+from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -89,7 +90,10 @@ def _rows_sent_elsewhere(
         row = connection.execute(query.where(outbox.c.message_id == message_id)).first()
         if row is None:
             continue
-        targets = wiring.messaging.topics([(row.event_type, None)])
+        try:
+            targets = wiring.messaging.topics([(row.event_type, None)])
+        except PragmaticError:  # a relay that has no topic for the row cannot misroute it
+            continue
         if targets and topic not in targets:
             problem = warning(
                 f"group {group!r} receives {row.event_type} from table {outbox.fullname} on "
@@ -97,7 +101,8 @@ def _rows_sent_elsewhere(
                 "group can miss them",
                 "give both services the same topic, and then recover the missed events with "
                 "`pragmatic-ddd resend`. A service that has not run yet can have its own outbox "
-                "table instead, with store=",
+                "table instead, with store=. If you are renaming the topic, rename it in that "
+                "group too",
             )
             yield _RowSentElsewhere(topic, utc(row.created_at), problem)
 

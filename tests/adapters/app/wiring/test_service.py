@@ -238,17 +238,18 @@ def test_doctor_warns_of_another_topic_before_the_second_service_starts(new_serv
     shop = new_service(broker=redis_url(), topic=topic)
     run(shop, "handled")
 
-    def problems(billing_topic):
-        billing = new_service("billing", broker=redis_url(), topic=billing_topic, routers=[])
+    def problems(**options):
+        billing = new_service("billing", broker=redis_url(), routers=[], **options)
         results = {result.check: result for result in billing.run_checks(skip=["broker"])}
         return [finding.problem for finding in results["deliveries"].findings]
 
-    assert problems(topic) == []
-    (problem,) = problems(f"{topic}-billing")
+    assert problems(topic=topic) == []
+    assert problems(settings={"event.topic.billing.paid": topic}) == []  # no default topic
+    (problem,) = problems(topic=f"{topic}-billing")
     assert f"sends such rows to {topic}-billing" in problem
 
     change(database, shop.store.table, created_at=dt.datetime.now(dt.UTC) - 2 * HOUR)
-    assert problems(f"{topic}-renamed") == []
+    assert problems(topic=f"{topic}-renamed") == []
 
 
 @on_sqlite_and_slowly_on_servers
