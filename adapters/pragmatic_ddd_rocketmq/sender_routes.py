@@ -101,10 +101,18 @@ class SenderRoutes:
         try:
             route = self.client.route(name, expected=previous.queues.keys() if previous else ())
         except UnknownTopicError:
+            template = None
             if previous is None:  # otherwise its brokers are down, and no other may create it
                 with suppress(UnknownTopicError):
-                    return _for_new_topic(self.client.route(TEMPLATE_TOPIC))
-            raise
+                    template = self.client.route(TEMPLATE_TOPIC)
+            if template is None:
+                raise
+            # A returning broker may have registered the topic and the template between those two
+            # lookups. The template's queue count would then move aggregates to other queues.
+            try:
+                route = self.client.route(name)
+            except UnknownTopicError:
+                return _for_new_topic(template)
         topic.exists = True
         if previous is None or route.is_pinned:
             return route

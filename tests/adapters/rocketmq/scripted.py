@@ -55,12 +55,12 @@ def framed(header):
     return struct.pack(">II", 4 + len(text) + len(body), len(text)) + text + body
 
 
-def route(brokers, *, without_master=(), **more):
-    """Return a name server's response with two queues on each of these brokers, by name.
+def route(brokers, *, without_master=(), queue_count=2, **more):
+    """Return a name server's response with queues on each of these brokers, by name.
 
     The brokers named in ``without_master`` are listed as replicas.
     """
-    queues = {"perm": 6, "readQueueNums": 2, "writeQueueNums": 2}
+    queues = {"perm": 6, "readQueueNums": queue_count, "writeQueueNums": queue_count}
     body = {
         "brokerDatas": [
             {

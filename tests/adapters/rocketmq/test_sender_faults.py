@@ -343,6 +343,24 @@ def test_a_topic_is_not_created_elsewhere_while_its_broker_is_down(connect, serv
     assert not other.requests
 
 
+def test_a_topic_keeps_its_queues_if_its_broker_returns_during_a_lookup(connect, names, broker):
+    def after_registration(*_):
+        return route({"a": broker}, queue_count=8)
+
+    def before_registration(*_):
+        names.respond = after_registration
+        return _UNKNOWN_TOPIC
+
+    manager = connect(names)
+    names.respond = before_registration
+    aggregates = [f"order-{number}" for number in range(10)]
+    for aggregate in aggregates:
+        manager.publish_stored(_event(aggregate))
+
+    expected = [jump_consistent_hash(java_hash_code(aggregate), 8) for aggregate in aggregates]
+    assert [int(request["queueId"]) for request in broker.requests] == expected
+
+
 def test_a_missing_topic_waits_until_it_is_created(connect, names, broker):
     names.respond = lambda *_: _UNKNOWN_TOPIC
     manager = connect(names)
