@@ -101,22 +101,26 @@ class SenderRoutes:
         try:
             route = self.client.route(name, expected=previous.queues.keys() if previous else ())
         except UnknownTopicError:
-            template = None
-            if previous is None:  # otherwise its brokers are down, and no other may create it
-                with suppress(UnknownTopicError):
-                    template = self.client.route(TEMPLATE_TOPIC)
+            # A known topic is missing because its brokers are down, and no other may create it.
+            template = self._find(TEMPLATE_TOPIC) if previous is None else None
             if template is None:
                 raise
             # A returning broker may have registered the topic and the template between those two
             # lookups. The template's queue count would then move aggregates to other queues.
-            try:
-                route = self.client.route(name)
-            except UnknownTopicError:
+            registered = self._find(name)
+            if registered is None:
                 return _for_new_topic(template)
+            route = registered
         topic.exists = True
         if previous is None or route.is_pinned:
             return route
         return attrs.evolve(route, queues=dict(sorted({**previous.queues, **route.queues}.items())))
+
+    def _find(self, name: str) -> Route | None:
+        try:
+            return self.client.route(name)
+        except UnknownTopicError:
+            return None
 
     def _error(self, name: str, topic: _Topic) -> NotSentError:
         if isinstance(topic.error, UnknownTopicError):
