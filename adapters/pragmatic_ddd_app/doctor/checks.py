@@ -38,7 +38,7 @@ from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_app.doctor.comparison import StoredWorkComparison
 from pragmatic_ddd_app.doctor.decoding_checks import DecodingCheck
 from pragmatic_ddd_app.doctor.move_check import move_problems
-from pragmatic_ddd_app.doctor.shared_outbox import shared_outbox_problems
+from pragmatic_ddd_app.doctor.shared_outbox import relays_to_broker, shared_outbox_problems
 from pragmatic_ddd_app.doctor.subscriber_checks import (
     LagResult,
     SubscribersResult,
@@ -301,7 +301,7 @@ class ApplicationChecks:
                 delivery_checks.delivery_problems, reported=reported, outbox=self.wiring.store.table
             )
             yield from read(find, durable.tables, durable.group)
-            if self.messaging.has_broker and "relay" in self.roles and self.wiring.sends:
+            if relays_to_broker(self.wiring, self.roles):
                 yield from read(shared_outbox_problems, self.wiring, durable)
 
     def _timers(self) -> Iterator[Problem]:

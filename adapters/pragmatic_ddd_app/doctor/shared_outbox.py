@@ -6,7 +6,7 @@ A renamed topic leaves such deliveries too, but gets no new ones once its deploy
 
 import datetime as dt
 import logging
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 import sqlalchemy as sa
@@ -35,6 +35,11 @@ class _RowSentElsewhere(NamedTuple):
     topic: str
     created_at: dt.datetime
     problem: Problem
+
+
+def relays_to_broker(wiring: Wiring, roles: Collection[str]) -> bool:
+    """Return whether this process chooses the topic for rows that another may have written."""
+    return wiring.messaging.has_broker and "relay" in roles and wiring.sends
 
 
 def shared_outbox_problems(

@@ -20,7 +20,7 @@ from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app.doctor.mismatch_log import MismatchLog
 from pragmatic_ddd_app.doctor.move_check import check_not_moved
-from pragmatic_ddd_app.doctor.shared_outbox import SharedOutboxWatch
+from pragmatic_ddd_app.doctor.shared_outbox import SharedOutboxWatch, relays_to_broker
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.registry.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
@@ -242,8 +242,8 @@ class Runtime:
             if wiring.messaging.has_broker:
                 self._broker_switch = BrokerSwitchWatch(wiring, setup.tables.subscriptions)
                 checks.append(self._broker_switch.job)
-                if "relay" in roles and wiring.sends:
-                    checks.append(SharedOutboxWatch(wiring, setup).job)
+            if relays_to_broker(wiring, roles):
+                checks.append(SharedOutboxWatch(wiring, setup).job)
             self.timers = TimerLoop(
                 firing,
                 self._transactions,
