@@ -71,8 +71,14 @@ class SenderRoutes:
         return {name: topic.route or self._error(name, topic) for name, topic in topics.items()}
 
     def refresh(self, name: str) -> None:
-        """Start a lookup after a failed send, at most once per second."""
-        self._refreshed(name, _MIN_INTERVAL_SECONDS)
+        """Renew a route after a failed send: at most once per second if the topic exists."""
+        topic = self._topics[name]
+        if topic.exists:
+            self._refreshed(name, _MIN_INTERVAL_SECONDS)
+        else:
+            # The topic may be created with other queues than the template's before the next
+            # send. An expired route makes that send wait for its own lookup.
+            topic.looked_up_at = -math.inf
 
     def _refreshed(self, name: str, max_age_seconds: float) -> _Topic:
         topic = self._topics.get(name) or self._topics.setdefault(name, _Topic())

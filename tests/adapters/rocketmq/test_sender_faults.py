@@ -361,6 +361,31 @@ def test_a_topic_keeps_its_queues_if_its_broker_returns_during_a_lookup(connect,
     assert [int(request["queueId"]) for request in broker.requests] == expected
 
 
+def test_the_queues_of_the_template_are_not_used_again_after_a_failed_send(
+    connect, names, broker, monkeypatch
+):
+    monkeypatch.setattr(sender_routes, "_MIN_INTERVAL_SECONDS", 60)
+    monkeypatch.setattr(sender_routes, "_SHORT_WAIT_SECONDS", 60)
+    eight_queues = route({"a": broker}, queue_count=8)
+    manager = connect(names)
+    # A proxy lists the template, but does not create topics.
+    names.respond = lambda fields, _: (
+        eight_queues if fields["topic"] == "TBW102" else _UNKNOWN_TOPIC
+    )
+    broker.respond = lambda *_: _UNKNOWN_TOPIC
+    assert "create the topic" in str(_results(manager, "order-0"))
+
+    names.respond = lambda *_: eight_queues
+    broker.respond = lambda *_: STORED
+    broker.requests.clear()
+    aggregates = [f"order-{number}" for number in range(10)]
+    for aggregate in aggregates:
+        manager.publish_stored(_event(aggregate))
+
+    expected = [jump_consistent_hash(java_hash_code(aggregate), 8) for aggregate in aggregates]
+    assert [int(request["queueId"]) for request in broker.requests] == expected
+
+
 def test_a_missing_topic_waits_until_it_is_created(connect, names, broker):
     names.respond = lambda *_: _UNKNOWN_TOPIC
     manager = connect(names)
