@@ -8,7 +8,13 @@ from pragmatic_ddd.application.diagnosis import Finding, MissingResource, Proble
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq_remoting.permissions import may_publish, may_subscribe
-from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, ResponseCode, decode_json
+from pragmatic_ddd_rocketmq_remoting.protocol import (
+    TEMPLATE_TOPIC,
+    RequestCode,
+    Response,
+    ResponseCode,
+    decode_json,
+)
 from pragmatic_ddd_rocketmq_remoting.replication import (
     FIXED_RELEASE,
     faulty_releases,
@@ -24,8 +30,6 @@ from pragmatic_ddd_rocketmq_remoting.start_positions import earlier_events
 
 USE_BUILTIN = "set rocketmq.sender = builtin, or connect to the name servers"
 USE_BUILTIN_CONSUMER = "set rocketmq.consumer = builtin, or connect to the name servers"
-
-_AUTO_CREATE_TOPIC = "TBW102"  # registered by the brokers that have autoCreateTopicEnable
 
 
 @attrs.define(kw_only=True)
@@ -57,6 +61,7 @@ class ClusterCheck:
     consumes_natively: bool = False
     sends_delayed_copies: bool = False
     _asks_proxy: bool = attrs.field(default=False, init=False)  # in place of a name server
+    _configs: dict[str, Response | RemotingError] = attrs.field(factory=dict, init=False)
 
     def run(self) -> list[Finding]:
         """Return the findings. Each unreachable server costs one timeout."""
@@ -69,12 +74,14 @@ class ClusterCheck:
             topics = (*self.event_topics, *self.other_topics)
             routes = {topic: _route(working, topic) for topic in topics}
             may_create = not self.uses_proxy and not self._asks_proxy
-            template = _route(working, _AUTO_CREATE_TOPIC) if may_create else None
+            template = _route(working, TEMPLATE_TOPIC) if may_create else None
         except RemotingError as error:
             return [_error("broker", str(error), fix)]
         brokers: dict[str, Broker] = {}
         for topic, route in routes.items():
             findings += self._check_route(topic, route) if route else self._missing(topic, template)
+            if route and template and topic in self.event_topics:
+                findings += self._check_auto_creation(topic, route, template)
             if holders := route or template:
                 brokers |= {broker.name: broker for broker in holders.masters}
         for broker in brokers.values():
@@ -173,15 +180,50 @@ class ClusterCheck:
         if self.uses_proxy:
             return
         fix = self._mqadmin("updateTopic", f"-b <broker> -t {topic} -r 8 -w 8")
-        if template is None:
+        candidates = template.masters if template else ()
+        creators = [broker for broker in candidates if self._creates_topics(broker) is not False]
+        if not creators:
             problem = f"topic {topic} does not exist, or its broker is down"
             yield MissingResource.of("topics", Problem(problem, fix))
         elif topic in self.event_topics:
             effect = "check its name; consumers are not ready until the first send creates it"
-            if len(template.masters) > 1:
+            if len(creators) > 1:
                 effect = "several brokers would create it at different times, which reorders events"
             problem = f"topic {topic} does not exist: {effect}"
             yield MissingResource.of("topics", warning(problem, fix))
+
+    def _check_auto_creation(self, topic: str, route: Route, template: Route) -> Iterator[Finding]:
+        holders = {broker.name for broker in route.masters}
+        for broker in template.masters:
+            if broker.name not in holders and self._creates_topics(broker):
+                yield _warning(
+                    "topics",
+                    f"while the brokers of topic {topic} are down, a producer can create it again "
+                    f"on {broker}, which reorders events",
+                    f"set autoCreateTopicEnable=false in the configuration of broker "
+                    f"{broker.name}, and restart it",
+                )
+
+    def _creates_topics(self, broker: Broker) -> bool | None:
+        """Return ``autoCreateTopicEnable``, or ``None`` if it cannot be read.
+
+        The template topic is no proof, because a broker keeps it after the setting is turned off.
+        """
+        config = self._config(broker)
+        if isinstance(config, RemotingError):
+            return None
+        setting = _parse_settings(config.body).get("autoCreateTopicEnable")
+        return None if setting is None else setting == "true"
+
+    def _config(self, broker: Broker) -> Response | RemotingError:
+        """Request a broker's configuration only once, because a failure costs a timeout."""
+        if broker.name not in self._configs:
+            code = RequestCode.GET_BROKER_CONFIG
+            try:
+                self._configs[broker.name] = self.client.request(broker, code, {})
+            except RemotingError as error:
+                self._configs[broker.name] = error
+        return self._configs[broker.name]
 
     def _check_route(self, topic: str, route: Route) -> Iterator[Finding]:
         for name in route.down:
@@ -225,7 +267,9 @@ class ClusterCheck:
 
     def _check_broker(self, broker: Broker) -> Iterator[Finding]:
         """Skip what the account may not read: an application needs no admin rights."""
-        config = self.client.request(broker, RequestCode.GET_BROKER_CONFIG, {})
+        config = self._config(broker)
+        if isinstance(config, RemotingError):
+            raise config
         if config.is_denied and not config.lacks_permission:
             fix = f"correct {self.prefix}.access-key and {self.prefix}.secret-key"
             yield _error("broker", f"{broker} rejected the account ({config.error})", fix)

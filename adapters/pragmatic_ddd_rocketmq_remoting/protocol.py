@@ -27,7 +27,7 @@ import attrs
 
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024  # the servers' own limit
 NOT_ROCKETMQ: Final = "this is not a name server or broker"
-TEMPLATE_TOPIC: Final = "TBW102"  # exists on the brokers that create topics on the first send
+TEMPLATE_TOPIC: Final = "TBW102"  # exists on brokers that have ever had autoCreateTopicEnable
 NEW_TOPIC_QUEUES: Final = 4
 FIRST_VERSION_5: Final = 412  # see Response.version
 

@@ -28,6 +28,7 @@ from tests.adapters.rocketmq.shop import (
     an_event_manager,
     unique,
 )
+from tests.services import remoting
 from tests.services.admin import MessageType
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
 from tests.support.waiting import holds
@@ -220,3 +221,38 @@ def test_a_pin_that_the_proxy_hides_is_not_reported_as_missing(cluster, settings
     assert [list(map(type, one)) for one in results] == [[Receipt] * 2] * 20
     for text in (finding.problem, caplog.text):
         assert "does not report pins" in text
+
+
+def test_diagnose_reports_a_broker_that_could_recreate_a_topic_only_without_the_proxy(
+    cluster, settings
+):
+    on_creating_broker = _topic(cluster)
+    on_other_broker = unique("events")
+    cluster.create_topic(on_other_broker, "broker-b")
+    topics = [on_creating_broker, on_other_broker]
+    direct = an_event_manager(on_other_broker, name_server=cluster.name_server.address)
+
+    (finding,) = direct.diagnose(topics)
+
+    assert (finding.check, finding.severity) == ("topics", "warning")
+    assert on_other_broker in finding.problem
+    assert "create it again on broker broker-a" in finding.problem
+    assert "autoCreateTopicEnable=false" in finding.fix
+    assert an_event_manager(on_other_broker, **settings).diagnose(topics) == []
+
+
+def test_diagnose_ignores_the_template_of_a_broker_that_no_longer_creates_topics(cluster):
+    topic = unique("events")
+    cluster.create_topic(topic, "broker-b")
+    manager = an_event_manager(topic, name_server=cluster.name_server.address)
+    port = cluster.brokers["broker-a"].server.ports[0]
+    update = remoting.RequestCode.UPDATE_BROKER_CONFIG
+
+    remoting.request(port, update, body=b"autoCreateTopicEnable=false")
+    try:
+        (finding,) = manager.diagnose([topic, "missing"])
+    finally:
+        remoting.request(port, update, body=b"autoCreateTopicEnable=true")
+
+    assert finding.severity == "error"
+    assert "topic missing does not exist" in finding.problem
