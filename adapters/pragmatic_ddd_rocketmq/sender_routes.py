@@ -71,11 +71,9 @@ class SenderRoutes:
         return {name: topic.route or self._error(name, topic) for name, topic in topics.items()}
 
     def refresh(self, name: str) -> None:
-        """Renew a route after a failed send: at most once per second if the topic exists."""
-        topic = self._topics[name]
-        if topic.exists:
-            self._refreshed(name, _MIN_INTERVAL_SECONDS)
-        else:
+        """Start a lookup after a failed send, at most once per second if the topic exists."""
+        topic = self._refreshed(name, _MIN_INTERVAL_SECONDS)
+        if not topic.exists:
             # The topic may be created with other queues than the template's before the next
             # send. An expired route makes that send wait for its own lookup.
             topic.looked_up_at = -math.inf
@@ -86,6 +84,8 @@ class SenderRoutes:
         is_due = topic.route is None or age_seconds >= max_age_seconds
         if is_due and (topic.lookup is None or topic.lookup.done()):
             topic.is_stale = age_seconds > 2 * REFRESH_SECONDS
+            if topic.is_stale and not topic.exists:
+                topic.route = None  # the template is no fallback for a slow or failed lookup
             topic.looked_up_at = time.monotonic()
             topic.lookup = in_background(lambda: self._look_up(name, topic))
         return topic

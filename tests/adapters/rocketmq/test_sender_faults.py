@@ -365,7 +365,7 @@ def test_the_queues_of_the_template_are_not_used_again_after_a_failed_send(
     connect, names, broker, monkeypatch
 ):
     monkeypatch.setattr(sender_routes, "_MIN_INTERVAL_SECONDS", 60)
-    monkeypatch.setattr(sender_routes, "_SHORT_WAIT_SECONDS", 60)
+    monkeypatch.setattr(sender_routes, "_SHORT_WAIT_SECONDS", 0)
     eight_queues = route({"a": broker}, queue_count=8)
     manager = connect(names)
     # A proxy lists the template, but does not create topics.
@@ -384,6 +384,26 @@ def test_the_queues_of_the_template_are_not_used_again_after_a_failed_send(
 
     expected = [jump_consistent_hash(java_hash_code(aggregate), 8) for aggregate in aggregates]
     assert [int(request["queueId"]) for request in broker.requests] == expected
+
+
+def test_a_topic_that_a_send_created_keeps_the_queues_of_a_broker_that_stops(
+    connect, server, names, broker, monkeypatch
+):
+    monkeypatch.setattr(sender_routes, "_MIN_INTERVAL_SECONDS", 0)
+    other = server()
+    on_both = route({"a": broker, "b": other})
+    manager = connect(names)
+    names.respond = lambda fields, _: on_both if fields["topic"] == "TBW102" else _UNKNOWN_TOPIC
+    assert _kinds(manager, _ON_A, _ON_B) == [Receipt, Receipt]
+
+    names.respond = lambda *_: on_both
+    broker.close()
+    assert _kinds(manager, _ON_A) != [Receipt]
+    manager._producer._session.routes._topics["shop"].lookup.result(60)
+    names.respond = lambda *_: route({"b": other})
+
+    assert _kinds(manager, _ON_A) == [PartitionUnavailableError]
+    assert len(other.requests) == 1
 
 
 def test_a_missing_topic_waits_until_it_is_created(connect, names, broker):
