@@ -182,9 +182,12 @@ class ClusterCheck:
         fix = self._mqadmin("updateTopic", f"-b <broker> -t {topic} -r 8 -w 8")
         candidates = template.masters if template else ()
         creators = [broker for broker in candidates if self._creates_topics(broker) is not False]
-        if not creators:
+        if template is None:
             problem = f"topic {topic} does not exist, or its broker is down"
             yield MissingResource.of("topics", Problem(problem, fix))
+        elif not creators:
+            problem = f"topic {topic} does not exist, and no broker will create it"
+            yield MissingResource.of("topics", warning(problem, fix))
         elif topic in self.event_topics:
             effect = "check its name; consumers are not ready until the first send creates it"
             if len(creators) > 1:

@@ -254,5 +254,5 @@ def test_diagnose_ignores_the_template_of_a_broker_that_no_longer_creates_topics
     finally:
         remoting.request(port, update, body=b"autoCreateTopicEnable=true")
 
-    assert finding.severity == "error"
-    assert "topic missing does not exist" in finding.problem
+    assert finding.severity == "warning"
+    assert finding.problem == "topic missing does not exist, and no broker will create it"
