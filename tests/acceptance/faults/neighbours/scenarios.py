@@ -165,11 +165,16 @@ def _expect_outcomes(
 
 
 def _expect_crashes(run: Run, number: int, *, at_least: int) -> None:
-    """A crash during a shutdown may count as a deploy, and is then one more."""
+    """A crash during a shutdown may count as a deploy, and is then the first of a new count."""
     stopped = {worker.child.pid for worker in run.started if worker.kill_at is not None}
     pids = [note.pid for note in run.trace.read("start") if note.call.order == number]
-    at_most = _CRASHES + len(stopped.intersection(pids))
-    run.expect(f"the crashes of job {number}", len(pids), *range(at_least, at_most + 1))
+    run.expect(f"that job {number} crashed {at_least} times or more", len(pids) >= at_least, True)
+    count = 0
+    for pid in pids:
+        count += 1
+        run.expect(f"the crashes of job {number} in a row", count, *range(1, _CRASHES + 1))
+        if pid in stopped:
+            count = 1
 
 
 def _expect_neighbours(run: Run) -> None:
