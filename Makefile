@@ -23,6 +23,7 @@ SUITES = $(BIN)/python -m tests.tooling.suites $(if $(CORES),--cores=$(CORES)) $
 # `make test` includes the extended tests of named PARTS. With both goals, it schedules all tests
 # in one run, so that each suite is collected once and starts its disposable servers once.
 WITH_EXTENDED = $(PARTS)$(filter test-extended,$(MAKECMDGOALS))
+AGGREGATE_TESTS = $(if $(COMMANDS),differential) $(if $(PROGRAMS),twins) $(if $(RUNS),test_aggregate_model.py)
 QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds \
 	tests/adapters/sqlalchemy/deliveries/test_store.py tests/adapters/sqlalchemy/deliveries/test_failures.py \
 	tests/adapters/sqlalchemy/timers/test_timers.py tests/adapters/sqlalchemy/sagas/test_sagas.py
@@ -100,9 +101,8 @@ model: $(READY) ## Run the model-based outbox test; SEED=7, EXAMPLES=2000
 model-durable: $(READY) ## Run the model-based test of deliveries and timers on each running database; SEED=7, RUNS=200
 	$(BIN)/pytest tests/model/durable -m slow
 
-model-aggregates: $(READY) ## Run the model-based test of aggregates and commands on each running database; SEED=7, COMMANDS=2000 or RUNS=50
-	$(BIN)/pytest tests/model/aggregates -m slow $(if $(RUNS),,$(if $(COMMANDS),-k differential)) \
-		$(if $(COMMANDS),,$(if $(RUNS),-k "not differential"))
+model-aggregates: $(READY) ## Run the model-based test of aggregates and commands on each running database; SEED=7, COMMANDS=2000, PROGRAMS=2000 or RUNS=50
+	$(BIN)/pytest -m slow $(or $(addprefix tests/model/aggregates/,$(AGGREGATE_TESTS)),tests/model/aggregates)
 
 overlap: $(READY) ## Overlap two operations at each SQL statement; QUICK=1, SEED=7, PARTS="mariadb publish"
 	$(PYTHON) tests/services start postgresql mariadb

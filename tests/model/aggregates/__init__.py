@@ -1,1 +1,1 @@
-"""Seeded tests of aggregates: a simulation of their events, and a differential test of commits."""
+"""Seeded tests of aggregates: their events, their commits, and their agreement with SQLAlchemy."""

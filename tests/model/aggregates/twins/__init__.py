@@ -1,0 +1,22 @@
+"""A seeded test of the rule that a program that is right in SQLAlchemy is right on aggregates.
+
+Where plain SQLAlchemy succeeds and stores what the program meant, ``app.execute`` succeeds with the
+same query results, the same rows, and the same calls of insert and delete listeners, in any order.
+The rule has three exceptions:
+
+1. ``work.remove`` equals ``session.delete`` at the commit, but reads may omit the aggregate
+   earlier. A flush, a savepoint or a query that cannot be filtered may delete it earlier.
+2. After ``Line(order=order)``, ``order.lines`` shows the line once, and an explicit flush or the
+   commit stores it.
+3. After "pop, get", a read that does not autoflush still finds the row.
+
+A seed selects one short program. It runs on twin classes in a plain session, then on aggregates.
+
+    tables.py   the tables and their rows
+    styles.py   the aggregates and their twins
+    program.py  the text of a program, and the rows that it means to store
+    changes.py  draws a program from the statements that change something
+    reads.py    the reads between those statements, and the exceptions that apply to each
+    runner.py   runs a program on either kind of classes
+    verdict.py  compares the two outcomes
+"""

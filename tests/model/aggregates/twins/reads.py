@@ -1,0 +1,146 @@
+"""The reads that can be drawn. Each records how the rule's exceptions may change its result."""
+
+import collections
+
+import attrs
+import sqlalchemy as sa
+
+from tests.model.aggregates.twins.program import require
+from tests.model.aggregates.twins.tables import INITIAL_ROWS, table_name
+
+_TEXT_AUTOFLUSHES = not sa.__version__.startswith("2.0.")
+
+
+@attrs.frozen
+class NumberRead:
+    expression: str
+    removed_share: int  # exception 1
+
+    def allows(self, actual, plain):
+        return actual in (plain, plain - self.removed_share)
+
+
+@attrs.frozen
+class IdsRead:
+    expression: str
+    may_omit: set[int]  # exception 1
+    may_show_once: set[int]  # exceptions 2 and 3
+
+    def allows(self, actual, plain):
+        counts = collections.Counter(actual)
+        return all(
+            counts[key] == plain.count(key)
+            or (counts[key] == 0 and key in self.may_omit)
+            or (counts[key] == 1 and key in self.may_show_once)
+            for key in {*actual, *plain}
+        )
+
+
+def draw_reads(program, weights):
+    for _ in range(program.choose([0, 1, 1, 2])):
+        program.draw_step(weights)
+
+
+def get_root(program):
+    name = program.choose(["Order", "Order", "Order", "Customer"])
+    program.write(f"work.get({name}, {program.choose_id(f'{name.lower()}s')})")
+
+
+def get_line(program):
+    line_id = program.choose(list(INITIAL_ROWS["lines"]))
+    _see_ids(program, f"ids([session.get(Line, {line_id})])", "lines")
+
+
+def get_listener_effect(program):
+    expression = f"work.get(Product, {program.choose_id('products')}).line_count"
+    _see_number(program, expression, lambda rows: len(rows["lines"]))
+
+
+def load_lines(program):
+    expression = f"ids(work.get(Order, {program.choose_id('orders')}).lines)"
+    _see_ids(program, expression, "lines", may_show_once=program.backref_lines)
+
+
+def load_across_aggregates(program):
+    require(program.style.is_declarative)
+    name, table = program.choose([("Product", "lines"), ("Customer", "orders")])
+    root_id = program.choose_id(f"{name.lower()}s")
+    _see_ids(program, f"ids(work.get({name}, {root_id}).{table})", table)
+
+
+def find_orders(program):
+    _see_ids(program, "ids(session.scalars(sa.select(Order)))", "orders")
+    program.orphaned.clear()
+
+
+def count(program):
+    name = program.choose(["Line", "Line", "Order", "Customer", "Note", "Pick"])
+    query = f"sa.select(sa.func.count({name}.id))"
+    _see_query(program, query, lambda rows: len(rows[f"{name.lower()}s"]))
+
+
+def count_grandchildren(program):
+    _see_query(program, "sa.select(sa.func.count(Option.id))", lambda rows: len(rows["options"]))
+
+
+def total(program):
+    query = "sa.select(sa.func.sum(Line.quantity))" + program.choose(["", ".join(Order)"])
+    _see_query(program, query, lambda rows: sum(_line_values(rows, "quantity")))
+
+
+def exists(program):
+    require(program.style.is_declarative)
+    query = "sa.select(sa.func.count(Product.id)).where(Product.lines.any())"
+    _see_query(program, query, lambda rows: len(set(_line_values(rows, "product_id"))))
+
+
+def raw_sql(program):
+    table = program.choose(["lines", "lines", "orders", "customers", "picks"])
+    executor = program.choose(["session", "session", "session.connection()"])
+    if executor == "session" and _TEXT_AUTOFLUSHES:
+        program.orphaned.clear()
+    name = table_name(table, has_passive_deletes=program.style.has_passive_deletes)
+    expression = f'ids({executor}.execute(sa.text("SELECT id FROM {name}")))'
+    orphans = {key for orphan_table, key in program.orphaned if orphan_table == table}
+    _see_ids(program, expression, table, may_show_once=orphans)
+
+
+def flush(program):
+    program.write("session.flush()")
+    program.orphaned.clear()
+
+
+# These must not delete a removed order, because they can filter it out.
+FILTERABLE_READS = {
+    get_root: 5,
+    get_line: 1,
+    get_listener_effect: 2,
+    load_lines: 3,
+    load_across_aggregates: 2,
+    find_orders: 2,
+    count: 4,
+    total: 2,
+}
+READS = FILTERABLE_READS | {count_grandchildren: 1, exists: 1, raw_sql: 3}
+READS_AND_FLUSH = READS | {flush: 2}
+
+
+def _see_query(program, query, compute):
+    _see_number(program, f"session.scalar({query}) or 0", compute)
+    program.orphaned.clear()
+
+
+def _see_number(program, expression, compute):
+    removed_share = compute(program.rows) - compute(program.intended_rows())
+    program.write(f"see({expression})")
+    program.reads.append(NumberRead(expression, removed_share))
+
+
+def _see_ids(program, expression, table, may_show_once=()):
+    removed_ids = program.rows[table].keys() - program.intended_rows()[table].keys()
+    program.write(f"see({expression})")
+    program.reads.append(IdsRead(expression, removed_ids, set(may_show_once)))
+
+
+def _line_values(rows, column):
+    return [row[column] for row in rows["lines"].values()]
