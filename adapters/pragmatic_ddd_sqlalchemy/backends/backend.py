@@ -25,6 +25,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import ISyntax
 from pragmatic_ddd_sqlalchemy.backends.interfaces.timers import TimerSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import ITransactionRules
 from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import IUserColumns
+from pragmatic_ddd_sqlalchemy.backends.interfaces.user_tables import IUserTables
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -45,6 +46,7 @@ class Backend:
         read_models: Identifies and empties the tables of a read model.
         timers: What differs in setting and polling timers.
         user_columns: How it treats the application's own columns.
+        user_tables: What it does to the application's own tables when a row is deleted.
         inboxes: The statements for the inboxes and the event places.
         catalog: Validates and finds tables.
         deliveries: Its part of the general path for deliveries.
@@ -65,6 +67,7 @@ class Backend:
     read_models: IReadModelSql
     timers: TimerSql
     user_columns: IUserColumns
+    user_tables: IUserTables
     inboxes: InboxStatements
     catalog: ICatalog
     deliveries: IDeliverySql

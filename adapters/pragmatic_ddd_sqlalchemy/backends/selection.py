@@ -12,6 +12,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import SelectT
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import ITransactionRules
 from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import IUserColumns
+from pragmatic_ddd_sqlalchemy.backends.interfaces.user_tables import IUserTables
 from pragmatic_ddd_sqlalchemy.backends.mysql import errors as mysql_errors
 from pragmatic_ddd_sqlalchemy.backends.postgresql import errors as postgresql_errors
 from pragmatic_ddd_sqlalchemy.backends.sqlite import errors as sqlite_errors
@@ -22,7 +23,7 @@ DIALECT_NAMES = ("postgresql", *MYSQL, "sqlite")
 ERROR_CLASSIFIERS = (postgresql_errors.causes_of, mysql_errors.causes_of, sqlite_errors.causes_of)
 
 
-class _StandardRules(ITransactionRules, IRollbackRules, IUserColumns):
+class _StandardRules(ITransactionRules, IRollbackRules, IUserColumns, IUserTables):
     """For an unsupported database, which the application's other sessions may use."""
 
 
@@ -77,6 +78,12 @@ def columns_of(dialect: sa.Dialect) -> IUserColumns:
     """Return how any database treats the application's columns."""
     backend = find_backend(dialect.name)
     return _STANDARD_RULES if backend is None else backend.user_columns
+
+
+def user_tables_of(dialect: sa.Dialect) -> IUserTables:
+    """Return what any database does to the application's tables when a row is deleted."""
+    backend = find_backend(dialect.name)
+    return _STANDARD_RULES if backend is None else backend.user_tables
 
 
 def server_of(dialect: sa.Dialect) -> IServer | None:

@@ -1,9 +1,10 @@
 """What a session's transaction changes in the timer and saga tables."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 import attrs
 import sqlalchemy as sa
+from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.domain import AggregateRoot, Saga
@@ -31,6 +32,17 @@ def _removal(aggregate: AggregateRoot, aggregate_id: str) -> TimerChange:
         aggregate_id = saga_key(aggregate)
     owner = aggregate.aggregate_name, message_key(aggregate, aggregate_id)
     return TimerChange(owner=owner, kind=kind)
+
+
+def changes_of_deleted(
+    session: Session, removals: Mapping[State, Iterable[TimerChange]]
+) -> Iterator[TimerChange]:
+    """Yield the ``removals_of`` the aggregates that are still deleted at the commit."""
+    for state, changes in removals.items():
+        has_successor = state.key is not None and state.key in session.identity_map
+        for change in changes if state.was_deleted else ():
+            # Both kinds cancel the timers, but a TIMEOUT would also complete the new saga.
+            yield attrs.evolve(change, kind=TimerKind.EVENT) if has_successor else change
 
 
 def requested_changes(

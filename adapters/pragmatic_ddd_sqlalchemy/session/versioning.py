@@ -6,7 +6,7 @@ SQLAlchemy does not update the root's row if nothing, or only a child, has chang
 
 import functools
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import Any, cast
 
 import attrs
 from sqlalchemy import Column, Connection, Select, event, select, update
@@ -46,12 +46,13 @@ def track_writes() -> None:
         "after_insert": _after_insert,
         "before_update": _before_update,
         "after_update": _after_update,
-        "before_delete": _before_delete,
-        "after_delete": _after_delete,
         "refresh": _refresh,
     }
     for name, listener in listeners.items():
         event.listen(AggregateRoot, name, listener, propagate=True)
+    # With these options, SQLAlchemy adds no wrapper, so a restoration can tell them from a user's.
+    for name, listener in (("before_delete", _before_delete), ("after_delete", _after_delete)):
+        event.listen(AggregateRoot, name, listener, propagate=True, raw=True, retval=True)
     event.listen(Mapper, "after_configured", forget_mappings)
     report_repetition()
     read_loaded_versions_with(_version_at_load)
@@ -237,8 +238,8 @@ def _after_update(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
             work.written(state, _write(connection, version, aggregate))
 
 
-def _before_delete(_mapper: AnyMapper, connection: Connection, aggregate: AggregateRoot) -> None:
-    state: State = attributes.instance_state(aggregate)
+def _before_delete(_mapper: AnyMapper, connection: Connection, state: State) -> None:
+    aggregate = cast("AggregateRoot", state.obj())
     work = _work_of(state)
     if work is not None and work.stack is not None:
         work.attachment.writer.note_removal(work.stack, aggregate)
@@ -268,8 +269,8 @@ def _version_query(state: State) -> Select[Any] | None:
     return query.where(*(part == value for part, value in key))
 
 
-def _after_delete(mapper: AnyMapper, connection: Connection, aggregate: AggregateRoot) -> None:
-    state: State = attributes.instance_state(aggregate)
+def _after_delete(mapper: AnyMapper, connection: Connection, state: State) -> None:
+    aggregate = cast("AggregateRoot", state.obj())
     work = _work_of(state)
     if work is not None:
         version = _next(_committed_version(mapper, state))

@@ -47,7 +47,12 @@ def samples():
         assert order.line_ids == []  # the proxy is now cached in the instance
         session.add(order)
         session.flush()
+        queries = []
+        sa.event.listen(session, "do_orm_execute", lambda state: queries.append(state.statement))
+        session.expire(order, ["lines"])
+        assert order.lines == []  # runs a lazy load
         yield {
+            "AttributeEventToken": orm.AttributeEventToken,
             "Base": Base,
             "ClassManager": Order.__mapper__.class_manager,
             "CollectionAdapter": collection_adapter(order.lines),
@@ -57,13 +62,16 @@ def samples():
             "Engine": engine.execution_options(logging_token="sample"),
             "InstanceState": sa.inspect(order),
             "InstrumentedAttribute": Order.id,
+            "Mapper": Order.__mapper__,
             "Pool": engine.pool,
             "RelationshipProperty": Order.lines.property,
+            "Select": queries[-1],
             "Session": session,
             "SessionTransaction": session.get_transaction(),
             "TypeEngine": sa.Text(),
             "UOWTransaction": flushes[0],
             "instance": order,
+            "orm": orm,
             "sql": sa.sql,
             "util": sa.util,
         }

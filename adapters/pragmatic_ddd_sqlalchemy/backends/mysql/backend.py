@@ -17,6 +17,7 @@ from pragmatic_ddd_sqlalchemy.backends.mysql.shortcuts import SHORTCUTS
 from pragmatic_ddd_sqlalchemy.backends.mysql.syntax import MySqlSyntax
 from pragmatic_ddd_sqlalchemy.backends.mysql.transactions import MySqlTransactionRules
 from pragmatic_ddd_sqlalchemy.backends.mysql.user_columns import MySqlUserColumns
+from pragmatic_ddd_sqlalchemy.backends.mysql.user_tables import MySqlUserTables
 
 MYSQL = Backend(
     name="mysql",
@@ -31,6 +32,7 @@ MYSQL = Backend(
     operations=MySqlOperationsSql(),
     read_models=MySqlReadModelSql(),
     user_columns=MySqlUserColumns(),
+    user_tables=MySqlUserTables(),
     timers=TimerSql(current_schema="DATABASE()"),
     inboxes=INBOXES,
     catalog=MySqlCatalog(),

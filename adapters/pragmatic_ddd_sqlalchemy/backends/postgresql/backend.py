@@ -18,6 +18,7 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql.single_statements import SHORT
 from pragmatic_ddd_sqlalchemy.backends.postgresql.syntax import PostgreSqlSyntax
 from pragmatic_ddd_sqlalchemy.backends.postgresql.transactions import PostgreSqlTransactionRules
 from pragmatic_ddd_sqlalchemy.backends.postgresql.user_columns import PostgreSqlUserColumns
+from pragmatic_ddd_sqlalchemy.backends.postgresql.user_tables import PostgreSqlUserTables
 
 POSTGRESQL = Backend(
     name="postgresql",
@@ -32,6 +33,7 @@ POSTGRESQL = Backend(
     operations=PostgreSqlOperationsSql(),
     read_models=PostgreSqlReadModelSql(),
     user_columns=PostgreSqlUserColumns(),
+    user_tables=PostgreSqlUserTables(),
     timers=TimerSql(current_schema="current_schema()", polls_in_autocommit=True),
     inboxes=INBOXES,
     catalog=PostgreSqlCatalog(),

@@ -14,6 +14,7 @@ from pragmatic_ddd_sqlalchemy.backends.sqlite.rollbacks import SqliteRollbackRul
 from pragmatic_ddd_sqlalchemy.backends.sqlite.syntax import SqliteSyntax
 from pragmatic_ddd_sqlalchemy.backends.sqlite.transactions import SqliteTransactionRules
 from pragmatic_ddd_sqlalchemy.backends.sqlite.user_columns import SqliteUserColumns
+from pragmatic_ddd_sqlalchemy.backends.sqlite.user_tables import SqliteUserTables
 
 SQLITE = Backend(
     name="sqlite",
@@ -28,6 +29,7 @@ SQLITE = Backend(
     operations=SqliteOperationsSql(),
     read_models=SqliteReadModelSql(),
     user_columns=SqliteUserColumns(),
+    user_tables=SqliteUserTables(),
     timers=TimerSql(current_schema="NULL"),
     inboxes=INBOXES,
     catalog=SqliteCatalog(),

@@ -12,6 +12,7 @@ from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.children import Relationship, loaded_members
+from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_backref_entries
 from pragmatic_ddd_sqlalchemy.session.savepoints import ListOfParent, State
 
 Link = tuple[State, Relationship]  # a child, and the relationship through which parents hold it
@@ -25,21 +26,21 @@ class Claim:
         origin: The parent under which the child was stored, if that was loaded.
         parents: That parent and those that have received the child, in the order of receipt.
         had_no_parent: Whether the child was stored without a parent in this relationship.
-        was_received: Whether any parent has received the child.
+        receiver: The last parent to receive the child, if any has.
         caused_deletion: Whether the child was deleted because it lost this parent.
     """
 
     origin: object
     parents: list[object]
     had_no_parent: bool = False
-    was_received: bool = False
+    receiver: object = None
     caused_deletion: bool = False
 
     def receive(self, parent: object) -> None:
         """Record that a parent is the latest to receive the child."""
         earlier = [known for known in self.parents if known is not parent]
         self.parents = [*earlier, parent]
-        self.was_received = True
+        self.receiver = parent
 
 
 @attrs.frozen(eq=False)
@@ -112,8 +113,12 @@ class Decision:
 def check_listed_once(parent: State, relationship: Relationship) -> None:
     """Reject a list that holds a child twice, because the child has only one row."""
     children = loaded_members(parent, relationship)
-    if len(set(map(id, children))) < len(children):
-        ((child, count),) = Counter(map(instance_state, children)).most_common(1)
+    if len(set(map(id, children))) == len(children):
+        return
+    drop_backref_entries(parent, relationship)
+    counts = Counter(map(instance_state, loaded_members(parent, relationship)))
+    ((child, count),) = counts.most_common(1)
+    if count > 1:
         name = child.class_.__name__
         raise UnitOfWorkError(
             f"{_path(parent.obj(), relationship)} lists the same {name} {count} times, but only "

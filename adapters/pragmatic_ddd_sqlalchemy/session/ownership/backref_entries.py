@@ -1,0 +1,103 @@
+"""Lists a child once if both a backref and the program have listed it.
+
+SQLAlchemy shows the line of ``order.lines.append(Line(order=order))`` twice, and stores one row.
+The backref's entry is removed at once if that cannot disturb the program's indexes, and otherwise
+at the commit.
+"""
+
+import functools
+
+import sqlalchemy as sa
+from sqlalchemy.orm import NO_KEY, ONETOMANY, AttributeEventToken
+from sqlalchemy.orm.attributes import instance_state
+
+from pragmatic_ddd_sqlalchemy.session.children import Relationship, loaded_members
+from pragmatic_ddd_sqlalchemy.session.savepoints import State
+
+# A key in InstanceState.info: the names of the lists in which the backref's entry still stands.
+_LISTED_BY_BACKREF = "pragmatic_ddd.listed_by_backref"
+
+
+def watch_backref_entries(relationship: Relationship) -> None:
+    """Register the listeners on a relationship to children. Call this once for each."""
+    if relationship.back_populates and relationship.direction is ONETOMANY and relationship.uselist:
+        for name, listener in (("append", _note_append), ("remove", _note_removal)):
+            sa.event.listen(
+                relationship.class_attribute,
+                name,
+                functools.partial(listener, relationship),
+                raw=True,
+                propagate=True,
+                include_key=True,
+            )
+
+
+def drop_backref_entries(parent: State, relationship: Relationship) -> None:
+    """Remove the backref's entry for each child that a flushed list holds more than once."""
+    seen = set()
+    for child in loaded_members(parent, relationship):
+        if id(child) in seen and _has_backref_entry(child, relationship):
+            drop_last_entry(parent, relationship, child)
+        seen.add(id(child))
+
+
+def drop_last_entry(parent: State, relationship: Relationship, child: object) -> None:
+    """Remove one entry from a loaded list without an event, which would make an orphan."""
+    _forget_entry(child, relationship)
+    children = parent.dict.get(relationship.key)
+    if isinstance(children, list):
+        for index in reversed(range(len(children))):
+            if children[index] is child:
+                list.__delitem__(children, index)
+                return
+
+
+def _note_append(
+    relationship: Relationship,
+    parent: State,
+    child: object,
+    initiator: AttributeEventToken,
+    key: object = NO_KEY,
+) -> None:
+    if child is None or not _may_be_covered(parent):
+        return
+    changed_attribute: object = initiator.parent_token
+    if changed_attribute is not relationship:
+        instance_state(child).info.setdefault(_LISTED_BY_BACKREF, set()).add(str(relationship))
+    elif _has_backref_entry(child, relationship) and _can_drop_now(
+        parent, relationship, child, key
+    ):
+        drop_last_entry(parent, relationship, child)
+
+
+def _note_removal(
+    relationship: Relationship, _parent: State, child: object, *_: object, **_key: object
+) -> None:
+    if child is not None:
+        _forget_entry(child, relationship)
+
+
+def _may_be_covered(parent: State) -> bool:
+    """A parent without a session may still be added to any."""
+    work = getattr(parent.session, "outbox_work", None)
+    return parent.session is None or (work is not None and work.covers(parent.class_))
+
+
+def _can_drop_now(parent: State, relationship: Relationship, child: object, index: object) -> bool:
+    children = parent.dict.get(relationship.key)
+    if not isinstance(children, list) or not children:
+        return False
+    is_new = instance_state(child).key is None  # otherwise the program may be reordering the list
+    if not isinstance(index, int):
+        return is_new or children[-1] is child
+    # Unlike insert(), an assignment has just reported the removal of the child at that index.
+    occupant = children[index] if -len(children) <= index < len(children) else child
+    return is_new and instance_state(occupant).parents.get(id(relationship)) is not False
+
+
+def _has_backref_entry(child: object, relationship: Relationship) -> bool:
+    return str(relationship) in instance_state(child).info.get(_LISTED_BY_BACKREF, ())
+
+
+def _forget_entry(child: object, relationship: Relationship) -> None:
+    instance_state(child).info.get(_LISTED_BY_BACKREF, set()).discard(str(relationship))

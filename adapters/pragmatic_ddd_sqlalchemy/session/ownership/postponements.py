@@ -1,0 +1,142 @@
+"""The orphans whose rows an autoflush leaves in place, because the program may still move them.
+
+An orphan is postponed for one of two reasons:
+
+- The database *requires* it: another row refers to it. It waits for an explicit flush.
+- The query only loads another possible parent, so it cannot find the orphan. SQLAlchemy would have
+  deleted it, so it is *overdue*: its deletion precedes every other query, and every write that may
+  need its unique key.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, cast
+
+import attrs
+from sqlalchemy.orm import Mapper, Session, attributes
+from sqlalchemy.orm.attributes import instance_state
+
+from pragmatic_ddd_sqlalchemy.session.children import (
+    has_changed_column,
+    owning_roots,
+    parent_links,
+    with_cascade,
+)
+from pragmatic_ddd_sqlalchemy.session.ownership.claims import Link
+from pragmatic_ddd_sqlalchemy.session.ownership.replacements import (
+    find_replacements,
+    with_new_unique_values,
+)
+from pragmatic_ddd_sqlalchemy.session.savepoints import Identity, ListOfParent, State
+
+Roots = frozenset[Mapper[Any]]  # a result of owning_roots
+
+
+@attrs.define(eq=False)
+class Postponements:
+    """The postponed orphans of one transaction.
+
+    Attributes:
+        session: The session.
+        orphans: All of them, each under the link that it has lost.
+        overdue: The overdue ones, with their identities.
+        loading: The classes of which the running query only loads one aggregate, or a part of one.
+    """
+
+    session: Session
+    orphans: dict[Link, object] = attrs.field(factory=dict)
+    overdue: dict[State, Identity] = attrs.field(factory=dict)
+    loading: Roots | None = None
+    _harmless_load: Roots | None = None  # the one that cannot find the overdue orphans
+    _former_parents: set[State] = attrs.field(factory=set)
+
+    def begin_flush(self, *, is_autoflush: bool) -> None:
+        """Make the flush reconsider the orphans that it may not leave in place."""
+        if not is_autoflush:
+            self._make_due()
+            for orphan in self.orphans.values():
+                attributes.flag_dirty(orphan)
+        elif self.overdue and self._are_due():
+            self._make_due()
+
+    def can_wait(
+        self, orphans: Mapping[State, Sequence[ListOfParent]], receivers: Collection[State]
+    ) -> bool:
+        """Return whether the running autoflush can leave new orphans and the overdue ones in place.
+
+        Args:
+            orphans: The new orphans, with their former lists. One without any cannot wait.
+            receivers: The parents that have gained a child, which may take an orphan's unique key.
+        """
+        if self.loading is None or self.session.deleted or not all(orphans.values()):
+            return False
+        if self.overdue and self._are_due():
+            return False
+        lists = [former for former_lists in orphans.values() for former in former_lists]
+        for parent, relationship in lists:
+            is_loaded = relationship.key in parent.dict  # otherwise this query may be loading it
+            if not is_loaded or owning_roots(relationship.mapper) != self.loading:
+                return False
+        parts = [part for orphan in orphans for part in with_cascade(orphan)]
+        # If a former parent is an orphan too, a later flush would not know which to delete first.
+        involved = {*receivers, *parts}
+        return (
+            involved.isdisjoint(parent for parent, _ in lists)
+            and involved.isdisjoint(self._former_parents)
+            and not any(part.committed_state for part in parts if part not in orphans)
+            and not find_replacements(parts, with_new_unique_values(self.session))
+        )
+
+    def add_overdue(self, orphans: Mapping[State, Sequence[ListOfParent]]) -> None:
+        """Record orphans for which ``can_wait`` is true."""
+        self._harmless_load = self.loading
+        for orphan, lists in orphans.items():
+            self.overdue[orphan] = cast("Identity", orphan.key)
+            self._former_parents.update(parent for parent, _ in lists)
+
+    def discard_overdue(self, state: State) -> None:
+        """Record that an object has been kept or deleted, or that the database requires it."""
+        self.overdue.pop(state, None)
+        if not self.overdue:
+            self._former_parents.clear()
+
+    def forget_if_deleted(self, link: Link) -> None:
+        """Forget an orphan if the last flush has deleted it."""
+        child, _ = link
+        if not child.persistent:
+            self.orphans.pop(link, None)
+            self.discard_overdue(child)
+
+    def note_unloading(self) -> None:
+        """Record that an object was expired or expunged, so that any load may find an orphan."""
+        self._harmless_load = None
+
+    def may_need_their_keys(self) -> bool:
+        """Return whether the next flush inserts a row, or changes a column of a child."""
+        changed = map(instance_state, self.session.dirty)
+        return bool(self.session.new) or any(
+            parent_links(state.mapper) and has_changed_column(state) for state in changed
+        )
+
+    def clear(self) -> None:
+        """Forget the orphans, after the rollback of a savepoint."""
+        self.orphans.clear()
+        self.overdue.clear()
+        self._former_parents.clear()
+
+    def _are_due(self) -> bool:
+        is_harmless = self.loading is not None and self.loading == self._harmless_load
+        return not is_harmless or bool(self.session.deleted) or self.may_need_their_keys()
+
+    def _make_due(self) -> None:
+        for state, (cls, key, token) in list(self.overdue.items()):
+            if state.persistent:
+                attributes.flag_dirty(state.obj())
+                continue
+            # The program takes it for deleted, and has expunged it or made it transient.
+            self.discard_overdue(state)
+            for link in parent_links(state.mapper):
+                self.orphans.pop((state, link.relationship), None)
+            stored = self.session.get(cls, key, identity_token=token)
+            if stored is not None:
+                self.session.delete(stored)
+                self.overdue[instance_state(stored)] = cls, key, token

@@ -1,0 +1,111 @@
+"""Makes a query omit removed aggregates, and recognizes the statements that would find them."""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any, cast
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapper, ORMExecuteState, class_mapper, with_loader_criteria
+from sqlalchemy.sql import visitors
+
+from pragmatic_ddd_sqlalchemy.session.children import ParentLink, child_classes, parent_links
+from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import declared_references
+from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import Key, has_key
+
+_MAX_KEYS = 5000  # each is a parameter for each filtered class, and drivers limit their number
+
+
+def omit(statement: ORMExecuteState, root: Mapper[Any], keys: Sequence[Key]) -> list[Mapper[Any]]:
+    """Filter an ORM query for some roots or their direct children.
+
+    Returns:
+        The classes whose removed rows the query can no longer find.
+    """
+    query = statement.statement
+    subject = statement.bind_mapper
+    if not isinstance(query, sa.Select) or subject is None or len(keys) > _MAX_KEYS:
+        return []
+    filters = list(_key_attributes(root))
+    if not any(subject.isa(mapper) for mapper, _ in filters):
+        return []
+    for mapper, names in filters:
+        columns = [getattr(mapper.class_, name) for name in names]
+        is_kept = columns[0].is_(None) | ~has_key(columns, keys)
+        statement.statement = statement.statement.options(
+            with_loader_criteria(mapper, is_kept, include_aliases=True, propagate_to_loaders=False)
+        )
+    # SQLAlchemy 2.0 does not filter a class that only the WHERE clause names.
+    is_selected = any(column.get("entity") for column in query.column_descriptions)
+    return [mapper for mapper, _ in filters] if is_selected or query.whereclause is None else []
+
+
+def may_read(
+    statement: ORMExecuteState, root: Mapper[Any], filtered: Collection[Mapper[Any]]
+) -> bool:
+    """Return whether a statement is a query on an unfiltered table of a root or of its children."""
+    clause = statement.statement
+    if statement.is_insert or statement.is_update or statement.is_delete:
+        return False
+    if isinstance(clause, sa.TextClause):
+        return not clause.text.lstrip().upper().startswith(("INSERT", "UPDATE", "DELETE"))
+    parts = list(visitors.iterate(cast("sa.ClauseElement", clause)))
+    mappers = _with_children(root)
+    if not any(isinstance(part, sa.Exists) for part in parts):  # a filter may not reach into it
+        mappers = [mapper for mapper in mappers if not any(map(mapper.isa, filtered))]
+    names = {table.description for mapper in mappers for table in mapper.tables}
+    return any(
+        isinstance(part, sa.TextClause)
+        or getattr(getattr(part, "table", part), "description", None) in names
+        for part in parts
+    )
+
+
+def may_conflict(statement: ORMExecuteState, root: Mapper[Any]) -> bool:
+    """Return whether an INSERT or a DELETE could fail while an aggregate still has its rows."""
+    table = getattr(statement.statement, "table", None)
+    if not isinstance(table, sa.Table):
+        return False
+    table = table.metadata.tables.get(table.key, table)  # an ORM statement has an annotated copy
+    if statement.is_insert:
+        return table in root.tables
+    return statement.is_delete and refers_to(root, [table])
+
+
+def refers_to(root: Mapper[Any], tables: Iterable[sa.Table]) -> bool:
+    """Return whether a root or its children have a foreign key to one of some other tables."""
+    own_tables = {table for mapper in _with_children(root) for table in mapper.tables}
+    return any(
+        key.table in own_tables
+        for table in tables
+        for key in declared_references(table, None)
+        if table not in own_tables or key.table in root.tables
+    )
+
+
+def _with_children(root: Mapper[Any]) -> list[Mapper[Any]]:
+    return [root, *map(class_mapper, child_classes(root))]
+
+
+def _key_attributes(root: Mapper[Any]) -> Iterator[tuple[Mapper[Any], Sequence[str]]]:
+    """Yield the classes that can be filtered, each with its attributes for the root's key."""
+    if any(mapper.concrete for mapper in root.base_mapper.self_and_descendants):
+        return  # another class of the hierarchy can have the same key
+    yield root.base_mapper, [root.get_property_by_column(column).key for column in root.primary_key]
+    mappers = _with_children(root)
+    for child in mappers[1:]:
+        links = [
+            link
+            for link in parent_links(child)
+            if link.relationship.cascade.delete
+            if any(mapper.isa(link.relationship.parent) for mapper in mappers)
+        ]
+        if all(root.isa(link.relationship.parent) and _joins_by_key(link) for link in links):
+            yield from (
+                (child, link.key_names) for link in links if link.relationship.mapper is child
+            )
+
+
+def _joins_by_key(link: ParentLink) -> bool:
+    """With a further condition, another parent's child can have the same value in that column."""
+    parts = visitors.iterate(link.relationship.primaryjoin)
+    column_count = sum(isinstance(part, sa.ColumnClause) for part in parts)
+    return column_count == 2 * len(link.key_names)
