@@ -265,6 +265,23 @@ def test_a_timer_that_is_set_after_the_completion_is_removed(app, database, igno
     assert (timer_names(database), ignored) == ([], ["completed"])
 
 
+@pytest.mark.parametrize("flushes", [False, True])
+def test_a_saga_that_replaces_another_keeps_running(app, database, ignored, flushes):
+    with OutboxTester(app) as outbox:
+        send(app, Begun, "later")
+        outbox.deliver()
+        with app.unit_of_work() as work:
+            work.remove(work.get(Trip, "k"))
+            if flushes:
+                work.session.flush()
+            work.add(Trip(id="k"))
+            work.commit()
+        send(app, Moved, "x")
+        outbox.deliver()
+
+    assert (timer_names(database), ignored) == ([], [])
+
+
 def test_a_list_that_is_changed_in_place_is_stored_and_not_shared(app):
     with OutboxTester(app) as outbox:
         for key, source in ["ka", "lb", "kc"]:

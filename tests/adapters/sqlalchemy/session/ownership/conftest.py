@@ -1,4 +1,4 @@
-"""A filled shop. Its tests share one database of each kind."""
+"""A filled shop, whose tests share one database of each kind, and a library in its own."""
 
 import contextlib
 import functools
@@ -8,6 +8,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy.misuse import misuse
+from tests.adapters.sqlalchemy.session.ownership.library import Book, Library
 from tests.adapters.sqlalchemy.session.ownership.shop import Base, Noted, Shop
 from tests.support.databases import EVERY_DATABASE, own_database
 
@@ -18,17 +19,8 @@ def empty_shop_on(tmp_path_factory):
 
         @functools.cache
         def create(backend):
-            url = cleanup.enter_context(own_database(backend, tmp_path_factory.mktemp("shop")))
-            engine = sa.create_engine(url)
-            cleanup.callback(engine.dispose)
-            if backend == "sqlite":
-                sa.event.listen(engine, "connect", _enforce_foreign_keys)
-            metadata = sa.MetaData()
-            app = Application.service("shop", engine, metadata=metadata, events=[Noted], roles=[])
-            cleanup.callback(app.shutdown)
-            metadata.create_all(engine)
-            Base.metadata.create_all(engine)
-            return Shop(engine, app)
+            folder = tmp_path_factory.mktemp("shop")
+            return Shop(*cleanup.enter_context(_service(backend, folder, Base.metadata)))
 
         def empty(backend):
             shop = create(backend)
@@ -38,6 +30,21 @@ def empty_shop_on(tmp_path_factory):
             return shop
 
         yield empty
+
+
+@contextlib.contextmanager
+def _service(backend, folder, models):
+    with own_database(backend, folder) as url, contextlib.ExitStack() as cleanup:
+        engine = sa.create_engine(url)
+        cleanup.callback(engine.dispose)
+        if backend == "sqlite":
+            sa.event.listen(engine, "connect", _enforce_foreign_keys)
+        metadata = sa.MetaData()
+        app = Application.service("shop", engine, metadata=metadata, events=[Noted], roles=[])
+        cleanup.callback(app.shutdown)
+        metadata.create_all(engine)
+        models.create_all(engine)
+        yield engine, app
 
 
 def _enforce_foreign_keys(connection, _):
@@ -57,3 +64,26 @@ def any_shop(request, empty_shop_on):
     shop = empty_shop_on(request.param)
     shop.fill()
     return shop
+
+
+@pytest.fixture
+def library(request, tmp_path):
+    """On SQLite, unless the test is parametrized. A test may change its schema."""
+    misuse.logged_at.clear()
+    with _service(getattr(request, "param", "sqlite"), tmp_path, Book.metadata) as service:
+        library = Library(*service)
+        library.fill()
+        yield library
+
+
+@pytest.fixture
+def deleted_books():
+    """The ids of the books for which a delete listener has run."""
+    deleted = []
+
+    def record(_mapper, _connection, book):
+        deleted.append(book.id)
+
+    sa.event.listen(Book, "after_delete", record)
+    yield deleted
+    sa.event.remove(Book, "after_delete", record)

@@ -274,3 +274,18 @@ def test_changing_a_child_of_each_aggregate_in_a_batch_is_linear(shop, change):
     calls_for(2)  # compiles the statements
 
     assert calls_for(40) < 4.4 * calls_for(10)
+
+
+def test_adding_children_between_queries_is_linear(shop):
+    def calls_for(count):
+        with cProfile.Profile() as profile, shop.app.unit_of_work() as work:
+            lines = work.get(Order, "b").lines
+            for number in range(count):
+                lines.append(Line(id=str(number), sku=str(number)))
+                count_lines(work.session)
+            work.rollback()
+        return pstats.Stats(profile).total_calls
+
+    calls_for(2)  # compiles the statements
+
+    assert calls_for(200) < 11 * calls_for(20)

@@ -1,0 +1,111 @@
+"""Children that a backref has listed."""
+
+import pytest
+
+from pragmatic_ddd.errors import UnitOfWorkError
+from tests.adapters.sqlalchemy.session.ownership.library import SHELVED, Author, Book, Shelf, ids
+
+pytestmark = pytest.mark.filterwarnings("ignore:Object of type <Book> not in session")
+
+
+@pytest.mark.parametrize(
+    ("index", "expected"), [(None, [11, 12, 13]), (0, [13, 11, 12]), (-1, [11, 13, 12])]
+)
+def test_a_child_that_is_created_with_its_parent_is_listed_once(library, caplog, index, expected):
+    with library.command() as work:
+        shelf = work.get(Shelf, 1)
+        if index is None:
+            shelf.books.append(Book(id=13, shelf=shelf))
+        else:
+            shelf.books.insert(index, Book(id=13, shelf=shelf))
+        assert [book.id for book in shelf.books] == expected
+
+    assert library.stored(Book.shelf_id) == SHELVED | {13: 1}
+    assert caplog.messages == []
+
+
+def test_such_a_child_can_be_assigned_to_an_index(library):
+    with library.command() as work:
+        shelf = work.get(Shelf, 1)
+        books = shelf.books
+        books[0] = Book(id=13, shelf=shelf)
+
+    assert [book.id for book in books] == [13, 12]
+    assert library.stored(Book.shelf_id) == {12: 1, 13: 1, 21: 2}
+
+
+def test_such_a_child_can_be_swapped_with_another(library):
+    with library.command() as work:
+        shelf = work.get(Shelf, 1)
+        books = shelf.books
+        Book(id=13, shelf=shelf)
+        books[0], books[-1] = books[-1], books[0]
+
+    assert [book.id for book in books] == [13, 12, 11]
+    assert library.stored(Book.shelf_id) == SHELVED | {13: 1}
+
+
+def test_appending_it_twice_is_rejected(library):
+    with library.app.unit_of_work() as work:
+        shelf = work.get(Shelf, 1)
+        shelf.books.extend([Book(id=13, shelf=shelf)] * 2)
+        with pytest.raises(UnitOfWorkError, match="the same Book 2 times"):
+            work.commit()
+
+
+def test_a_plain_session_keeps_both_entries(library):
+    with library.app.session() as session:
+        shelf = session.get(Shelf, 2)
+        shelf.books.append(Book(id=22, shelf=shelf))
+
+        assert [book.id for book in shelf.books] == [21, 22, 22]
+
+
+@pytest.mark.parametrize("loads_list", [False, True])
+def test_a_query_leaves_out_a_child_that_the_commit_then_stores(library, loads_list):
+    with library.command() as work:
+        shelf = work.get(Shelf, 2)
+        Book(id=22, shelf=shelf)
+        assert ids(work, Book) == [11, 12, 21]
+        if loads_list:
+            assert [book.id for book in shelf.books] == [21, 22]
+
+    assert library.stored(Book.shelf_id) == SHELVED | {22: 2}
+    assert library.stored(Shelf.version) == {1: 1, 2: 2}
+
+
+def test_it_is_not_stored_if_its_parent_is_removed(library):
+    with library.command() as work:
+        shelf = work.get(Shelf, 2)
+        Book(id=22, shelf=shelf)
+        assert ids(work, Book) == [11, 12, 21]
+        work.remove(shelf)
+
+    assert library.stored(Book.shelf_id) == {11: 1, 12: 1}
+
+
+@pytest.mark.parametrize("is_expunged", [False, True])
+def test_a_listed_child_that_is_not_stored_is_reported(library, caplog, is_expunged):
+    with library.command() as work:
+        author = work.get(Author, 1)
+        assert author.books == []
+        book = Book(id=13, author=author)
+        if is_expunged:
+            book.shelf_id = 1
+            work.session.add(book)
+            work.session.expunge(book)
+
+    assert (library.stored(Book.shelf_id), author.books) == (SHELVED, [])
+    assert [record.pragmatic_ddd_code for record in caplog.records] == ["child-not-stored"]
+
+
+def test_a_stale_list_does_not_store_a_child_that_was_rolled_back(library):
+    with library.command() as work:
+        shelf = work.get(Shelf, 2)
+        with work.session.begin_nested() as savepoint:
+            work.session.add(Book(id=22, shelf_id=2))
+            assert len(shelf.books) == 2
+            savepoint.rollback()
+        shelf.books.append(Book(id=23))
+
+    assert library.stored(Book.shelf_id) == SHELVED | {23: 2}

@@ -1,0 +1,90 @@
+"""Loading another parent leaves a removed child in place, but no query finds it."""
+
+import pytest
+from sqlalchemy import orm
+
+from tests.adapters.sqlalchemy.session.ownership.library import (
+    SHELVED,
+    Book,
+    Shelf,
+    ids,
+    on_every_database,
+)
+
+
+@on_every_database
+def test_a_move_to_a_parent_that_is_loaded_later_deletes_nothing(library, deleted_books, caplog):
+    with library.command() as work:
+        book = work.get(Shelf, 1).books.pop()
+        work.get(Shelf, 2).books.append(book)
+
+    assert library.stored(Book.shelf_id) == SHELVED | {12: 2}
+    assert (deleted_books, caplog.messages) == ([], [])
+
+
+def test_any_number_of_children_can_wait_for_their_new_parent(library, deleted_books):
+    shelf_ids = range(100, 220)
+    library.insert(Shelf, shelf_ids, version=1, room_id=1)
+    library.sql("INSERT INTO books (id, shelf_id) SELECT id, id FROM shelves WHERE id >= 100")
+
+    with library.command() as work:
+        books = [work.get(Shelf, shelf_id).books.pop() for shelf_id in shelf_ids]
+        work.get(Shelf, 2).books.extend(books)
+
+    assert library.stored(Book.shelf_id) == SHELVED | dict.fromkeys(shelf_ids, 2)
+    assert deleted_books == []
+
+
+def is_in_query(work):
+    return 12 in ids(work, Book)
+
+
+def is_found_by_id(work):
+    return work.session.get(Book, 12) is not None
+
+
+def is_in_expired_list(work):
+    shelf = work.get(Shelf, 1)
+    work.session.expire(shelf, ["books"])
+    return len(shelf.books) == 2
+
+
+def is_in_new_instance(work):
+    work.session.expunge_all()
+    return len(work.get(Shelf, 1).books) == 2
+
+
+@pytest.mark.parametrize(
+    "is_found", [is_in_query, is_found_by_id, is_in_expired_list, is_in_new_instance]
+)
+def test_no_later_read_finds_the_child(library, deleted_books, is_found):
+    with library.command() as work:
+        work.get(Shelf, 1).books.pop()
+        work.get(Shelf, 2)
+        assert deleted_books == []
+        assert not is_found(work)
+
+    assert deleted_books == [12]
+    assert library.stored(Book.shelf_id) == {11: 1, 21: 2}
+
+
+@pytest.mark.parametrize("new_id", [12, 22])
+def test_the_child_can_be_made_transient_as_sqlalchemy_advises(library, new_id):
+    with library.command() as work:
+        book = work.get(Shelf, 1).books.pop()
+        books = work.get(Shelf, 2).books
+        orm.make_transient(book)
+        book.id = new_id
+        books.append(book)
+
+    assert library.stored(Book.shelf_id) == {11: 1, 21: 2, new_id: 2}
+
+
+def test_its_deletion_precedes_an_insert_under_an_undeclared_unique_key(library):
+    library.sql("UPDATE books SET title = id", "CREATE UNIQUE INDEX titles ON books (title)")
+
+    with library.command() as work:
+        work.get(Shelf, 1).books.pop()
+        work.get(Shelf, 2).books.append(Book(id=22, title="12"))
+
+    assert library.stored(Book.title) == {11: "11", 21: "21", 22: "12"}

@@ -1,0 +1,152 @@
+"""Queries omit a removed aggregate, while the program can still move what refers to it."""
+
+import contextlib
+import tracemalloc
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy import Repository
+from tests.adapters.sqlalchemy.session.ownership.library import (
+    Author,
+    Book,
+    Contract,
+    Draft,
+    Room,
+    Shelf,
+    Sign,
+    ids,
+    on_every_database,
+)
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("flushes", [False, True])
+def test_a_removal_spares_an_aggregate_that_was_reassigned(library, is_loaded, flushes):
+    library.insert(Contract, [1, 2], version=1, author_id=1)
+
+    with library.command() as work:
+        duplicate = work.get(Author, 1)
+        if is_loaded:
+            assert len(duplicate.contracts) == 2
+        work.get(Contract, 1).author_id = 2
+        if flushes:
+            work.session.flush()
+        work.remove(duplicate)
+
+    assert library.stored(Contract.author_id) == {1: 2}
+
+
+@pytest.mark.parametrize("uses_session", [False, True])
+def test_it_spares_the_children_that_have_left_a_dynamic_list(library, uses_session):
+    library.insert(Draft, [1, 2], author_id=1)
+
+    with library.command() as work:
+        duplicate = work.get(Author, 1)
+        work.session.get(Draft, 1).author = work.get(Author, 2)
+        remove = work.session.delete if uses_session else work.remove
+        remove(duplicate)
+
+    assert library.stored(Draft.author_id) == {1: 2}
+
+
+@on_every_database
+def test_rows_can_be_moved_after_a_query_has_omitted_the_aggregate(library):
+    library.insert(Sign, [1], shelf_id=1)
+
+    with library.command() as work:
+        work.remove(work.get(Shelf, 1))
+        assert (ids(work, Shelf), ids(work, Book)) == ([2], [21])
+        work.add(Shelf(id=3, room_id=1))
+        work.session.execute(sa.update(Sign).values(shelf_id=3))
+
+    assert library.stored(Sign.shelf_id) == {1: 3}
+
+
+def test_a_flush_keeps_an_aggregate_that_another_refers_to(library):
+    with library.command() as work:
+        work.remove(work.get(Room, 1))
+        work.session.flush()
+        assert ids(work, Room) == [2]
+        work.get(Shelf, 1).room_id = 2
+
+    assert library.stored(Shelf.room_id) == {1: 2, 2: 2}
+
+
+@pytest.mark.parametrize(("count", "signs"), [(100, [1]), (101, [])])
+def test_a_query_deletes_the_aggregates_once_there_are_many(library, count, signs):
+    library.insert(Shelf, range(3, 3 + count), version=1, room_id=1)
+    library.insert(Sign, [1], shelf_id=3)
+
+    with library.command() as work:
+        for shelf in work.session.scalars(sa.select(Shelf).where(Shelf.id > 2)).all():
+            work.remove(shelf)
+
+        assert (ids(work, Shelf), ids(work, Sign)) == ([1, 2], signs)
+
+
+@on_every_database
+def test_an_omitted_aggregate_frees_an_undeclared_unique_key(library):
+    library.sql("CREATE UNIQUE INDEX shelf_names ON shelves (name)")
+
+    with library.command() as work:
+        work.remove(work.get(Shelf, 1))
+        assert ids(work, Shelf) == [2]
+        work.add(Shelf(id=3, room_id=1, name="shelf 1"))
+
+    assert library.stored(Shelf.name) == {2: "shelf 2", 3: "shelf 1"}
+
+
+def test_an_omitted_aggregate_frees_the_keys_of_its_children(library):
+    with library.command() as work:
+        shelf = work.get(Shelf, 1)
+        book_id = shelf.books[0].id
+        work.remove(shelf)
+        assert ids(work, Book) == [21]
+        work.get(Shelf, 2).books.append(Book(id=book_id))
+        assert ids(work, Book) == [11, 21]
+
+    assert library.stored(Book.shelf_id) == {11: 2, 21: 2}
+
+
+@pytest.mark.parametrize("uses_statement", [False, True])
+def test_what_an_omitted_aggregate_refers_to_can_be_deleted(library, uses_statement):
+    library.insert(Contract, [1], version=1, author_id=1)
+
+    with library.command() as work:
+        work.remove(work.get(Contract, 1))
+        assert ids(work, Contract) == []
+        if uses_statement:
+            work.session.execute(sa.delete(Author).filter_by(id=1))
+        else:
+            work.session.delete(work.get(Author, 1))
+        assert ids(work, Author) == [2]
+
+    assert library.stored(Contract.author_id) == {}
+
+
+@on_every_database
+def test_a_cascade_to_an_aggregate_with_changed_children_is_not_a_conflict(library):
+    with library.command() as work:
+        work.get(Shelf, 1).books.append(Book(id=13))
+        work.session.delete(work.get(Room, 1))
+        assert ids(work, Shelf) == [2]
+
+    assert library.stored(Book.shelf_id) == {21: 2}
+
+
+@pytest.mark.parametrize("uses_repository", [False, True])
+def test_the_memory_for_a_removal_does_not_grow_with_its_cascade(library, uses_repository):
+    library.insert(Book, range(100, 20_000), shelf_id=1)
+
+    with library.command() as work, contextlib.ExitStack() as cleanup:
+        remover = Repository(Shelf, work.session) if uses_repository else work
+        shelf = work.get(Shelf, 1)
+        tracemalloc.start()
+        cleanup.callback(tracemalloc.stop)
+        remover.remove(shelf)
+        work.session.flush()
+        _, peak_bytes = tracemalloc.get_traced_memory()
+
+    assert peak_bytes < 4 * 2**20
+    assert library.stored(Book.shelf_id) == {21: 2}
