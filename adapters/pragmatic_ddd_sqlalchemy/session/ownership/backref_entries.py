@@ -10,6 +10,7 @@ import functools
 import sqlalchemy as sa
 from sqlalchemy.orm import NO_KEY, ONETOMANY, AttributeEventToken
 from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.collections import collection_adapter
 
 from pragmatic_ddd_sqlalchemy.session.children import Relationship, loaded_members
 from pragmatic_ddd_sqlalchemy.session.savepoints import State
@@ -67,6 +68,8 @@ def _note_append(
     elif _has_backref_entry(child, relationship) and _can_drop_now(
         parent, relationship, child, key
     ):
+        # The list's history must start before this, or it would miss a later removal.
+        collection_adapter(parent.dict[relationship.key]).fire_pre_remove_event()  # type: ignore[no-untyped-call]  # in SQLAlchemy
         drop_last_entry(parent, relationship, child)
 
 

@@ -20,21 +20,26 @@ from pragmatic_ddd_sqlalchemy.session.children import (
     child_lists,
     foreign_key,
 )
+from pragmatic_ddd_sqlalchemy.session.loading import peek
+from pragmatic_ddd_sqlalchemy.session.ownership.rows.allowance import MAX_ROWS
 from pragmatic_ddd_sqlalchemy.session.savepoints import State
 
 
-def owned_children(root: State) -> list[State]:
-    """Return the stored children that the session would delete with a root. This loads them."""
-    found: dict[State, None] = {}
+def owned_children(session: Session, root: State) -> dict[State, object]:
+    """Return the stored children that are deleted with a root. This leaves its lists unloaded."""
+    found: dict[State, object] = {}
     pending = [root] if root.persistent else []
-    while pending:
+    while pending and len(found) < MAX_ROWS:
         parent = pending.pop()
         for relationship in child_lists(parent.mapper):
-            for child in _cascade_targets(parent, relationship):
+            children = (
+                peek(session, parent, relationship, MAX_ROWS) if relationship.cascade.delete else ()
+            )
+            for child in map(instance_state, children):
                 if child.persistent and child not in found:
-                    found[child] = None
+                    found[child] = child.obj()
                     pending.append(child)
-    return list(found)
+    return found
 
 
 def has_dynamic_list(parent: Mapper[Any]) -> bool:
@@ -98,12 +103,15 @@ def _has_left(member: State, parent: State, relationship: Relationship) -> bool:
         )
         if is_reverse and reference.key in member.committed_state:
             return member.dict.get(reference.key) is not parent.obj()
-    # Without a foreign key, the join may convert the values. With one, it may still ignore case.
-    has_foreign_key = all(
-        remote.references(local) for local, remote in relationship.synchronize_pairs
-    )
-    return any(
-        str(member.dict[name]).casefold() != str(getattr(parent.obj(), source)).casefold()
-        for source, name in foreign_key(relationship)
-        if name in member.dict and (has_foreign_key or name in member.committed_state)
-    )
+    for source, name in foreign_key(relationship):
+        parent_value = getattr(parent.obj(), source)
+        value = member.dict.get(name, parent_value)
+        # Unless the key was just assigned, the database may have converted it or ignored its case.
+        is_comparable = name in member.committed_state or type(value) is type(parent_value)
+        if (
+            is_comparable
+            and value != parent_value
+            and str(value).casefold() != str(parent_value).casefold()
+        ):
+            return True
+    return False

@@ -55,6 +55,7 @@ class Lists:
     contents: dict[ListOfParent, Contents] = attrs.field(factory=dict)
     _named_parents: dict[Link, object] = attrs.field(factory=dict)
     _parents_by_key: dict[Relationship, dict[tuple[Any, ...], object]] = attrs.field(factory=dict)
+    _listers: dict[Relationship, dict[int, object]] = attrs.field(factory=dict)
     _relationships: dict[Mapper[Any], list[Relationship]] = attrs.field(factory=dict)
 
     def parent_relationships(self, child: State) -> list[Relationship]:
@@ -121,7 +122,7 @@ class Lists:
             primary_key = tuple(by_name[name] for name in names)
             identity = mapper.identity_key_from_primary_key(primary_key, child.identity_token)
             parent = self.session.identity_map.get(identity)
-            return parent if isinstance(parent, mapper.class_) else NOT_LOADED
+            return parent if isinstance(parent, mapper.class_) else self._converted_parent(link)
         if relationship not in self._parents_by_key:  # the key refers to another unique column
             self._parents_by_key[relationship] = {
                 parent_key(parent, relationship): parent
@@ -129,6 +130,26 @@ class Lists:
                 if isinstance(parent, mapper.class_) and relationship.key in vars(parent)
             }
         return self._parents_by_key[relationship].get(key, NOT_LOADED)
+
+    def _converted_parent(self, link: Link) -> object:
+        """Find the parent of a child whose key has another Python type, such as text for a UUID."""
+        child, relationship = link
+        pairs = relationship.synchronize_pairs
+        has_same_types = all(isinstance(own.type, type(foreign.type)) for own, foreign in pairs)
+        if has_same_types or is_key_assigned(child, relationship):
+            return NOT_LOADED
+        if relationship not in self._listers:
+            self._listers[relationship] = {
+                id(member): parent
+                for parent in self.session.identity_map.values()
+                if isinstance(parent, relationship.parent.class_)
+                for member in instance_state(parent).attrs[relationship.key].history.non_added()
+            }
+        parent = self._listers[relationship].get(id(child.obj()))
+        if parent is None:
+            return NOT_LOADED
+        values = zip(parent_key(parent, relationship), child_key(child, relationship), strict=True)
+        return NOT_LOADED if all(type(own) is type(foreign) for own, foreign in values) else parent
 
 
 def _states(children: Sequence[object]) -> Mapping[State, object]:

@@ -39,12 +39,14 @@ class Postponements:
         session: The session.
         orphans: All of them, each under the link that it has lost.
         overdue: The overdue ones, with their identities.
+        overdue_parts: At least those, and what will be deleted with them.
         loading: The classes of which the running query only loads one aggregate, or a part of one.
     """
 
     session: Session
     orphans: dict[Link, object] = attrs.field(factory=dict)
     overdue: dict[State, Identity] = attrs.field(factory=dict)
+    overdue_parts: set[State] = attrs.field(factory=set)
     loading: Roots | None = None
     _harmless_load: Roots | None = None  # the one that cannot find the overdue orphans
     _former_parents: set[State] = attrs.field(factory=set)
@@ -91,12 +93,14 @@ class Postponements:
         self._harmless_load = self.loading
         for orphan, lists in orphans.items():
             self.overdue[orphan] = cast("Identity", orphan.key)
+            self.overdue_parts.update(with_cascade(orphan))
             self._former_parents.update(parent for parent, _ in lists)
 
     def discard_overdue(self, state: State) -> None:
         """Record that an object has been kept or deleted, or that the database requires it."""
         self.overdue.pop(state, None)
         if not self.overdue:
+            self.overdue_parts.clear()
             self._former_parents.clear()
 
     def forget_if_deleted(self, link: Link) -> None:
@@ -121,6 +125,7 @@ class Postponements:
         """Forget the orphans, after the rollback of a savepoint."""
         self.orphans.clear()
         self.overdue.clear()
+        self.overdue_parts.clear()
         self._former_parents.clear()
 
     def _are_due(self) -> bool:

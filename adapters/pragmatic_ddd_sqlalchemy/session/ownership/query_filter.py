@@ -1,5 +1,6 @@
 """Makes a query omit removed aggregates, and recognizes the statements that would find them."""
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, cast
 
@@ -11,7 +12,8 @@ from pragmatic_ddd_sqlalchemy.session.children import ParentLink, child_classes,
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import declared_references
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import Key, has_key
 
-_MAX_KEYS = 5000  # each is a parameter for each filtered class, and drivers limit their number
+_MAX_FILTERED_KEYS = 5000  # each is a parameter, and drivers limit their number
+_WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE)", re.IGNORECASE)
 
 
 def omit(statement: ORMExecuteState, root: Mapper[Any], keys: Sequence[Key]) -> list[Mapper[Any]]:
@@ -22,63 +24,81 @@ def omit(statement: ORMExecuteState, root: Mapper[Any], keys: Sequence[Key]) -> 
     """
     query = statement.statement
     subject = statement.bind_mapper
-    if not isinstance(query, sa.Select) or subject is None or len(keys) > _MAX_KEYS:
+    if not isinstance(query, sa.Select) or subject is None or len(keys) > _MAX_FILTERED_KEYS:
         return []
     filters = list(_key_attributes(root))
     if not any(subject.isa(mapper) for mapper, _ in filters):
         return []
     for mapper, names in filters:
-        columns = [getattr(mapper.class_, name) for name in names]
+        columns = [
+            sa.type_coerce(getattr(mapper.class_, name), key_column.type)
+            for name, key_column in zip(names, root.primary_key, strict=True)
+        ]
         is_kept = columns[0].is_(None) | ~has_key(columns, keys)
-        statement.statement = statement.statement.options(
-            with_loader_criteria(mapper, is_kept, include_aliases=True, propagate_to_loaders=False)
-        )
+        # With include_aliases, SQLAlchemy would put the table's own name into an alias's ON clause.
+        criteria = with_loader_criteria(mapper, is_kept, propagate_to_loaders=False)
+        statement.statement = statement.statement.options(criteria)
+    selected = [column for column in query.column_descriptions if column.get("entity")]
     # SQLAlchemy 2.0 does not filter a class that only the WHERE clause names.
-    is_selected = any(column.get("entity") for column in query.column_descriptions)
-    return [mapper for mapper, _ in filters] if is_selected or query.whereclause is None else []
+    is_named = selected or query.whereclause is None
+    has_alias = any(column["aliased"] for column in selected)
+    return [mapper for mapper, _ in filters] if is_named and not has_alias else []
 
 
 def may_read(
-    statement: ORMExecuteState, root: Mapper[Any], filtered: Collection[Mapper[Any]]
+    statement: ORMExecuteState, root: Mapper[Any], filtered: Collection[Mapper[Any]] = ()
 ) -> bool:
     """Return whether a statement is a query on an unfiltered table of a root or of its children."""
     clause = statement.statement
-    if statement.is_insert or statement.is_update or statement.is_delete:
+    if is_write(clause):
         return False
-    if isinstance(clause, sa.TextClause):
-        return not clause.text.lstrip().upper().startswith(("INSERT", "UPDATE", "DELETE"))
     parts = list(visitors.iterate(cast("sa.ClauseElement", clause)))
     mappers = _with_children(root)
-    if not any(isinstance(part, sa.Exists) for part in parts):  # a filter may not reach into it
+    text = " ".join(part.text for part in parts if isinstance(part, sa.TextClause))
+    if text and any(
+        re.search(rf"\b{re.escape(name)}\b", text, re.IGNORECASE) for name in _table_names(mappers)
+    ):
+        return True
+    if not any(isinstance(part, sa.Exists | sa.Alias) for part in parts):  # no filter reaches these
         mappers = [mapper for mapper in mappers if not any(map(mapper.isa, filtered))]
-    names = {table.description for mapper in mappers for table in mapper.tables}
+    names = _table_names(mappers)
     return any(
-        isinstance(part, sa.TextClause)
-        or getattr(getattr(part, "table", part), "description", None) in names
-        for part in parts
+        getattr(getattr(part, "table", part), "description", None) in names for part in parts
     )
 
 
-def may_conflict(statement: ORMExecuteState, root: Mapper[Any]) -> bool:
-    """Return whether an INSERT or a DELETE could fail while an aggregate still has its rows."""
-    table = getattr(statement.statement, "table", None)
+def is_write(clause: object) -> bool:
+    """Return whether a statement is an INSERT, an UPDATE or a DELETE."""
+    if isinstance(clause, sa.TextClause):
+        return _WRITE.match(clause.text) is not None
+    return bool(getattr(clause, "is_dml", False))
+
+
+def deletes_referred_rows(statement: ORMExecuteState, root: Mapper[Any]) -> bool:
+    """Return whether a statement deletes from a table that a root or its children refer to."""
+    table = getattr(statement.statement, "table", None) if statement.is_delete else None
     if not isinstance(table, sa.Table):
         return False
-    table = table.metadata.tables.get(table.key, table)  # an ORM statement has an annotated copy
-    if statement.is_insert:
-        return table in root.tables
-    return statement.is_delete and refers_to(root, [table])
+    # An ORM statement has an annotated copy of the table.
+    return refers_to(root, [table.metadata.tables.get(table.key, table)])
 
 
 def refers_to(root: Mapper[Any], tables: Iterable[sa.Table]) -> bool:
     """Return whether a root or its children have a foreign key to one of some other tables."""
-    own_tables = {table for mapper in _with_children(root) for table in mapper.tables}
+    own_tables: set[object] = set()
+    for mapper in _with_children(root):
+        own_tables.update(mapper.tables)
+        own_tables.update(relationship.secondary for relationship in mapper.relationships)
     return any(
         key.table in own_tables
         for table in tables
         for key in declared_references(table, None)
         if table not in own_tables or key.table in root.tables
     )
+
+
+def _table_names(mappers: Iterable[Mapper[Any]]) -> set[str]:
+    return {table.description for mapper in mappers for table in mapper.tables}
 
 
 def _with_children(root: Mapper[Any]) -> list[Mapper[Any]]:

@@ -28,6 +28,7 @@ class UniqueValueIndex:
     """
 
     _holders: dict[UniqueValue, tuple[State, State]] = attrs.field(factory=dict)  # part and root
+    _objects: list[object] = attrs.field(factory=list)  # keeps those parts alive
     _unread_roots: set[State] = attrs.field(factory=set)
     _unread_children: set[State] = attrs.field(factory=set)  # their roots
 
@@ -42,32 +43,33 @@ class UniqueValueIndex:
     def replaced_roots(self, session: Session, among: Collection[State]) -> list[State]:
         """Return the aggregates of which the next flush gives a value to another object."""
         written = with_new_unique_values(session)
-        self._read({state.mapper for state in written}, among)
+        for mapper in {state.mapper for state in written}:
+            self._read(session, mapper, among)
         roots = dict(
             self._holders[value]
             for state in written
             for value in unique_values(state, stored=False)
             if value in self._holders
         )
-        parts = [
-            part
-            for part, root in roots.items()
-            if root in among and not part.deleted and (part is root or part in owned_children(root))
-        ]
-        return list(dict.fromkeys(roots[part] for part in find_replacements(parts, written)))
+        removed = {root for root in roots.values() if root in among and not root.deleted}
+        # A child may have moved since it was read, and any value may have changed.
+        parts = removed & roots.keys()
+        for root in removed - parts:
+            parts |= owned_children(session, root).keys() & roots.keys()
+        return list({roots[part] for part in find_replacements(parts, written)})
 
-    def _read(self, written: Collection[Mapper[Any]], among: Collection[State]) -> None:
-        for mapper in written:
-            owners = owning_roots(mapper)
-            is_root = mapper.base_mapper in owners
-            unread = self._unread_roots if is_root else self._unread_children
-            for root in (
-                [root for root in unread if root.mapper.base_mapper in owners] if owners else ()
-            ):
-                unread.remove(root)
-                if root not in among or (root.expired_attributes and not root.persistent):
-                    continue
-                for part in [root] if is_root else owned_children(root):
+    def _read(self, session: Session, written: Mapper[Any], among: Collection[State]) -> None:
+        owners = owning_roots(written)
+        if not owners:
+            return
+        is_root = written.base_mapper in owners
+        unread = self._unread_roots if is_root else self._unread_children
+        for root in [root for root in unread if root.mapper.base_mapper in owners]:
+            unread.remove(root)
+            if root in among and (root.persistent or not root.expired_attributes):
+                parts = {root: root.obj()} if is_root else owned_children(session, root)
+                self._objects += parts.values()
+                for part in parts:
                     self._holders |= dict.fromkeys(unique_values(part, stored=True), (part, root))
 
 

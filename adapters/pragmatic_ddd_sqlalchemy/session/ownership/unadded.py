@@ -38,26 +38,25 @@ class UnaddedChildren:
     Attributes:
         obsolete: The new objects of which ``Session.merge`` has made copies, and those that a stale
             list shows after a savepoint has rolled them back.
-        expunged: The new children that the program has expunged.
     """
 
     obsolete: set[State] = attrs.field(factory=set)
-    expunged: set[State] = attrs.field(factory=set)
+    _expunged: dict[State, object] = attrs.field(factory=dict)  # each with its parents at that time
     _lists: dict[ListOfParent, _LeftOut] = attrs.field(factory=dict)
 
     def note_expunging(self, child: State) -> None:
         """Record that a new child leaves the session."""
         self.obsolete.discard(child)
         if False in child.parents.values():  # SQLAlchemy itself expunges an orphan
-            self.expunged.discard(child)
+            self._expunged.pop(child, None)
         else:
-            self.expunged.add(child)
+            self._expunged[child] = dict(child.parents)
 
     def must_leave_out(self, child: State, *, is_autoflush: bool) -> bool:
         """Return whether the running flush must not insert a child that a list has received."""
         if not child.transient:
             return False
-        if child in self.expunged or child in self.obsolete:
+        if self._is_withdrawn(child):
             return True
         links = parent_links(child.mapper)
         has_reference = any(
@@ -90,12 +89,13 @@ class UnaddedChildren:
     def children_of(self, parent: State, relationship: Relationship) -> list[object]:
         """Return the children that were left out of a list, and still refer to its parent."""
         left_out = self._lists.get((parent, relationship))
-        if left_out is None:
+        is_occupied = not relationship.uselist and parent.dict.get(relationship.key) is not None
+        if left_out is None or is_occupied:
             return []
         return [
             child
             for state, child in left_out.children.items()
-            if state.transient and state not in self.obsolete and state not in self.expunged
+            if state.transient and not self._is_withdrawn(state)
             for link in parent_links(state.mapper)
             if link.relationship is relationship
             if any(state.dict.get(name) is left_out.parent for name in link.references)
@@ -133,6 +133,9 @@ class UnaddedChildren:
             for child in map(attributes.instance_state, loaded_members(parent, relationship)):
                 if child.transient and child.insert_order is not None:
                     self.obsolete.add(child)
+
+    def _is_withdrawn(self, child: State) -> bool:
+        return child in self.obsolete or self._expunged.get(child) == child.parents
 
 
 def _is_satisfied(child: State, link: ParentLink) -> bool:

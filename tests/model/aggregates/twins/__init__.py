@@ -2,13 +2,15 @@
 
 Where plain SQLAlchemy succeeds and stores what the program meant, ``app.execute`` succeeds with the
 same query results, the same rows, and the same calls of insert and delete listeners, in any order.
-The rule has three exceptions:
+The rule has four exceptions:
 
 1. ``work.remove`` equals ``session.delete`` at the commit, but reads may omit the aggregate
    earlier. A flush, a savepoint or a query that cannot be filtered may delete it earlier.
 2. After ``Line(order=order)``, ``order.lines`` shows the line once, and an explicit flush or the
    commit stores it.
 3. After "pop, get", a read that does not autoflush still finds the row.
+4. If one flush changes a list and deletes its parent, the listeners follow the objects, whereas
+   SQLAlchemy leaves new children and an orphan's descendants to the database's cascade.
 
 A seed selects one short program. It runs on twin classes in a plain session, then on aggregates.
 

@@ -4,7 +4,7 @@ import copy
 
 from tests.model.aggregates.twins.program import Program, require
 from tests.model.aggregates.twins.reads import FILTERABLE_READS, READS, READS_AND_FLUSH, draw_reads
-from tests.model.aggregates.twins.tables import delete_row, find_ids
+from tests.model.aggregates.twins.tables import INITIAL_ROWS, delete_row, find_ids
 
 
 def draw_program(seed):
@@ -165,6 +165,9 @@ def delete_root(program):
     name, table, root_id = _choose_root(program)
     # Otherwise the twin could delete a removed order twice.
     require(name == "Order" or not program.removed_root)
+    has_new_lines = program.rows["lines"].keys() - INITIAL_ROWS["lines"].keys()
+    if program.style.has_passive_deletes and (has_new_lines or program.orphaned):
+        program.write("session.query(Note).count()")  # exception 4: flush the changed lists first
     program.write(f"session.delete(work.get({name}, {root_id}))")
     delete_row(program.rows, table, root_id)
 

@@ -100,7 +100,8 @@ def _keys_of_aggregates(table: sa.Table, root: Mapper[Any]) -> list[sa.ForeignKe
     for other in root_mappers():
         if getattr(other.local_table, "metadata", None) is table.metadata:
             tables.add(other.local_table)
-            for child in map(class_mapper, child_classes(other)):
+            for cls in child_classes(other):
+                child: Mapper[Any] = class_mapper(cls)
                 owners = owning_roots(child)
                 if owners and root.base_mapper not in owners:
                     tables.add(child.local_table)

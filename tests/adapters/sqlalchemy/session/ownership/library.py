@@ -27,6 +27,15 @@ def _cascading(table):
 
 class Room(Base, Versioned, AggregateRoot, name="ownership.room"):
     __tablename__ = "rooms"
+    portraits = orm.relationship("Author", secondary="portraits")
+
+
+portraits = sa.Table(
+    "portraits",
+    Base.metadata,
+    sa.Column("room_id", sa.ForeignKey("rooms.id")),
+    sa.Column("author_id", sa.ForeignKey("authors.id")),
+)
 
 
 class Author(Base, Versioned, AggregateRoot, name="ownership.author"):
@@ -86,6 +95,30 @@ class File(Base):
 class Sign(Base):
     __tablename__ = "signs"
     shelf_id = _cascading("shelves")
+
+
+class NumberAsText(sa.TypeDecorator):
+    impl = sa.Integer
+    cache_ok = True
+
+    def process_bind_param(self, value, _dialect):
+        return int(value)
+
+    def process_result_value(self, value, _dialect):
+        return str(value)
+
+
+class Card(Base, Versioned, AggregateRoot, name="ownership.card"):
+    """Its id is text, which its stamps hold as a number."""
+
+    __tablename__ = "cards"
+    id = orm.mapped_column(NumberAsText, primary_key=True)
+    stamps = orm.relationship("Stamp", cascade="all, delete-orphan", order_by="Stamp.id")
+
+
+class Stamp(Base):
+    __tablename__ = "stamps"
+    card_id = orm.mapped_column(sa.Integer, sa.ForeignKey("cards.id"))
 
 
 @attrs.frozen

@@ -109,3 +109,24 @@ def test_a_stale_list_does_not_store_a_child_that_was_rolled_back(library):
         shelf.books.append(Book(id=23))
 
     assert library.stored(Book.shelf_id) == SHELVED | {23: 2}
+
+
+def test_a_flushed_child_that_is_appended_and_then_removed_is_deleted(library):
+    with library.command() as work:
+        shelf = work.get(Shelf, 2)
+        book = Book(id=22, shelf=shelf)
+        work.session.flush()
+        shelf.books.append(book)
+        shelf.books.clear()
+
+    assert library.stored(Book.shelf_id) == {11: 1, 12: 1}
+
+
+def test_an_expunged_child_is_stored_if_it_gets_another_parent(library):
+    with library.command() as work:
+        book = Book(id=13)
+        work.get(Shelf, 1).books.append(book)
+        work.session.expunge(book)
+        book.shelf = work.get(Shelf, 2)
+
+    assert library.stored(Book.shelf_id) == SHELVED | {13: 2}

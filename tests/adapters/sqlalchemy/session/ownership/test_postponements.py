@@ -88,3 +88,12 @@ def test_its_deletion_precedes_an_insert_under_an_undeclared_unique_key(library)
         work.get(Shelf, 2).books.append(Book(id=22, title="12"))
 
     assert library.stored(Book.title) == {11: "11", 21: "21", 22: "12"}
+
+
+def test_its_deletion_precedes_a_bulk_insert(library):
+    with library.command() as work:
+        work.get(Shelf, 1).books.pop()
+        work.get(Shelf, 2)
+        work.session.bulk_insert_mappings(Book, [{"id": 12, "shelf_id": 2}])
+
+    assert library.stored(Book.shelf_id) == SHELVED | {12: 2}

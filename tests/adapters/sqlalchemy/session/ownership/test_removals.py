@@ -5,16 +5,20 @@ import tracemalloc
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
 
 from pragmatic_ddd_sqlalchemy import Repository
 from tests.adapters.sqlalchemy.session.ownership.library import (
     Author,
     Book,
+    Card,
     Contract,
     Draft,
+    Loan,
     Room,
     Shelf,
     Sign,
+    Stamp,
     ids,
     on_every_database,
 )
@@ -98,15 +102,16 @@ def test_an_omitted_aggregate_frees_an_undeclared_unique_key(library):
 
 
 def test_an_omitted_aggregate_frees_the_keys_of_its_children(library):
+    library.insert(Loan, [1], book_id=11)
+
     with library.command() as work:
-        shelf = work.get(Shelf, 1)
-        book_id = shelf.books[0].id
-        work.remove(shelf)
+        work.remove(work.get(Shelf, 1))
         assert ids(work, Book) == [21]
-        work.get(Shelf, 2).books.append(Book(id=book_id))
+        work.get(Shelf, 2).books.append(Book(id=11))
         assert ids(work, Book) == [11, 21]
 
     assert library.stored(Book.shelf_id) == {11: 2, 21: 2}
+    assert library.stored(Loan.book_id) == {}
 
 
 @pytest.mark.parametrize("uses_statement", [False, True])
@@ -150,3 +155,65 @@ def test_the_memory_for_a_removal_does_not_grow_with_its_cascade(library, uses_r
 
     assert peak_bytes < 4 * 2**20
     assert library.stored(Book.shelf_id) == {21: 2}
+
+
+def test_a_join_to_an_alias_does_not_find_the_aggregate(library):
+    book = orm.aliased(Book)
+    with library.command() as work:
+        work.remove(work.get(Shelf, 1))
+        query = sa.select(sa.func.count(Shelf.id)).join(book, book.shelf_id <= Shelf.id)
+
+        assert work.session.scalar(query) == 1
+
+
+@pytest.mark.parametrize(
+    ("condition", "signs"), [("1 = 1", [1]), ("0 < (SELECT count(*) FROM BOOKS)", [])]
+)
+def test_sql_text_deletes_the_aggregate_only_if_it_names_its_tables(library, condition, signs):
+    library.insert(Sign, [1], shelf_id=1)
+
+    with library.command() as work:
+        work.remove(work.get(Shelf, 1))
+
+        assert work.session.scalars(sa.select(Sign.id).where(sa.text(condition))).all() == signs
+
+
+def test_merge_replaces_an_omitted_aggregate(library):
+    with library.command() as work:
+        work.remove(work.get(Shelf, 1))
+        assert ids(work, Shelf) == [2]
+        work.session.merge(Shelf(id=1, room_id=1, name="new"))
+
+    assert library.stored(Shelf.name) == {1: "new", 2: "shelf 2"}
+
+
+def test_a_link_to_a_removed_aggregate_can_be_removed(library):
+    library.sql("INSERT INTO portraits VALUES (1, 1)")
+
+    with library.command() as work:
+        work.remove(work.get(Author, 1))
+        work.get(Room, 1).portraits = []
+
+    assert library.stored(Author.version) == {2: 1}
+
+
+def test_the_links_of_an_omitted_aggregate_do_not_block_a_deletion(library):
+    library.sql("DELETE FROM shelves", "INSERT INTO portraits VALUES (1, 1)")
+
+    with library.command() as work:
+        work.remove(work.get(Room, 1))
+        assert ids(work, Room) == [2]
+        work.session.delete(work.get(Author, 1))
+        assert ids(work, Author) == [2]
+
+
+def test_children_whose_key_has_another_python_type_are_removed(library):
+    library.insert(Card, ["7"], version=1)
+    library.insert(Stamp, [1, 2], card_id=7)
+
+    with library.command() as work:
+        card = work.get(Card, "7")
+        work.remove(card)
+        assert ids(work, Stamp) == []
+
+    assert library.stored(Stamp.card_id) == {}
