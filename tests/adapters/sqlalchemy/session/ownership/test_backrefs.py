@@ -100,10 +100,12 @@ def test_a_listed_child_that_is_not_stored_is_reported(library, caplog, is_expun
 
 
 def test_a_stale_list_does_not_store_a_child_that_was_rolled_back(library):
+    book = Book(id=22, shelf_id=2)
+
     with library.command() as work:
-        shelf = work.get(Shelf, 2)
         with work.session.begin_nested() as savepoint:
-            work.session.add(Book(id=22, shelf_id=2))
+            work.session.add(book)
+            shelf = work.get(Shelf, 2)
             assert len(shelf.books) == 2
             savepoint.rollback()
         shelf.books.append(Book(id=23))

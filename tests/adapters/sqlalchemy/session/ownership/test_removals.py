@@ -47,6 +47,7 @@ def test_it_spares_the_children_that_have_left_a_dynamic_list(library, uses_sess
 
     with library.command() as work:
         duplicate = work.get(Author, 1)
+        assert duplicate.contracts == []  # otherwise the cascade's load of them would flush
         work.session.get(Draft, 1).author = work.get(Author, 2)
         remove = work.session.delete if uses_session else work.remove
         remove(duplicate)
