@@ -136,18 +136,19 @@ docs: $(READY) ## Build the documentation into build/docs
 	$(BIN)/sphinx-build -W -E --keep-going -b html -d build/docs/.doctrees docs build/docs/html
 
 lock: $(LOCK_READY) ## Regenerate requirements/*.txt; LOCK=--upgrade upgrades the versions
-	$(COMPILE) pyproject.toml --extra all requirements/dev.in -o requirements/dev.txt
-	$(COMPILE) --resolution lowest-direct pyproject.toml --extra all requirements/test.in \
-		requirements/frameworks.in -o requirements/minimum.txt
-	$(COMPILE) pyproject.toml --extra all requirements/test.in requirements/frameworks.in \
+	$(COMPILE) pyproject.toml --extra all --group test --group frameworks --group lint \
+		--group docs -o requirements/dev.txt
+	$(COMPILE) --resolution lowest-direct pyproject.toml --extra all --group test \
+		--group frameworks -o requirements/minimum.txt
+	$(COMPILE) pyproject.toml --extra all --group test --group frameworks \
 		-c requirements/dev.txt -o requirements/test.txt
-	$(COMPILE) pyproject.toml $(GRPC_EXTRAS) requirements/test.in -c requirements/dev.txt \
+	$(COMPILE) pyproject.toml $(GRPC_EXTRAS) --group test -c requirements/dev.txt \
 		-o requirements/grpc.txt
 	$(COMPILE) pyproject.toml --extra app --extra kafka --extra mysql --extra postgresql \
-		requirements/peers.in -c requirements/dev.txt -o requirements/peers.txt
-	$(COMPILE) pyproject.toml --extra app requirements/demo.in -c requirements/dev.txt \
+		--group peers -c requirements/dev.txt -o requirements/peers.txt
+	$(COMPILE) pyproject.toml --extra app --group demo -c requirements/dev.txt \
 		-o requirements/demo.txt
-	$(COMPILE) requirements/lock.in -o requirements/lock.txt
+	$(COMPILE) --group lock -o requirements/lock.txt
 
 wheel: $(READY) ## Build the wheel into build/dist
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir build/dist .
@@ -166,6 +167,8 @@ $(DEMO_READY): requirements/demo.txt
 $(TEST_READY): requirements/test.txt pyproject.toml
 	$(REQUIRE_PYTHON)
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
+	@# An environment that uv created may have no pip.
+	@$(BIN)/python -c 'import pip' 2>/dev/null || $(BIN)/python -m ensurepip --default-pip
 	@echo 'Installing requirements/test.txt into .venv (this can take a minute)'
 	$(BIN)/python $(INSTALL_LOCKED) requirements/test.txt
 	$(BIN)/python -m pip install --quiet --no-deps --no-build-isolation -e .

@@ -6,6 +6,7 @@ versions.
 
 import nox
 
+PROJECT = nox.project.load_toml("pyproject.toml")
 PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
 PYTHONS_FOR_MINIMUM = ["3.11", "3.12", "3.13"]
 
@@ -24,7 +25,7 @@ def minimum(session: nox.Session) -> None:
 @nox.session(python=PYTHONS)
 def latest(session: nox.Session) -> None:
     """Run the tests with the newest packages."""
-    requirements = ["-r", "requirements/test.in", "-r", "requirements/frameworks.in"]
+    requirements = nox.project.dependency_groups(PROJECT, "test", "frameworks")
     session.install(*requirements, "--editable", ".[all]")
     session.run("pytest", "-m", "not slow", *session.posargs)
 
@@ -32,5 +33,6 @@ def latest(session: nox.Session) -> None:
 @nox.session(python=PYTHONS)
 def latest_grpc(session: nox.Session) -> None:
     """Run the RocketMQ gRPC tests, which need a separate environment."""
-    session.install("-r", "requirements/test.in", "--editable", ".[orjson,rocketmq-grpc,testing]")
+    requirements = nox.project.dependency_groups(PROJECT, "test")
+    session.install(*requirements, "--editable", ".[orjson,rocketmq-grpc,testing]")
     session.run("pytest", "-m", "not slow", "tests/adapters/rocketmq_grpc", *session.posargs)
