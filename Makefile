@@ -20,9 +20,12 @@ COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --
 INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes -r
 GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-compression rocketmq-grpc sqlalchemy testing)
 SUITES = $(BIN)/python -m tests.tooling.suites $(if $(CORES),--cores=$(CORES)) $(if $(PHASE),--phase=$(PHASE)) $(PARTS)
-# `make test` includes the extended tests of named PARTS. With both goals, it schedules all tests
-# in one run, so that each suite is collected once and starts its disposable servers once.
-WITH_EXTENDED = $(PARTS)$(filter test-extended,$(MAKECMDGOALS))
+# With PARTS, PHASE or both goals, `make test` schedules the quick and the other tests in one run,
+# so that each suite is collected once.
+WITH_EXTENDED = $(PARTS)$(PHASE)$(filter test-extended,$(MAKECMDGOALS))
+# Each worker collects all tests, so a large number of them would not pay off.
+QUICK_TESTS = PYTHONDONTWRITEBYTECODE= PYTHONPATH="$(CURDIR)/tests/startup" $(BIN)/python -m pytest \
+	-m quick -n $(or $(CORES),auto --maxprocesses 8) --dist loadfile
 AGGREGATE_TESTS = $(if $(COMMANDS),differential) $(if $(PROGRAMS),twins) $(if $(RUNS),test_aggregate_model.py)
 QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds \
 	tests/adapters/sqlalchemy/deliveries/test_store.py tests/adapters/sqlalchemy/deliveries/test_failures.py \
@@ -33,7 +36,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-extended test-all test-mysql check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs lock wheel clean
+.PHONY: help setup demo demo-console test test-extended test-all test-mysql coverage check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -46,11 +49,16 @@ demo: $(DEMO_READY) ## Run the demo
 demo-console: $(READY) ## Show the web console on SQLite with live traffic; PORT=8470
 	@$(BIN)/python -m examples.console_demo $(PORT)
 
-test: $(if $(WITH_EXTENDED),$(READY) $(GRPC_READY),$(TEST_READY)) ## Run the basic tests, except those whose server is not running; PARTS=kafka, CORES=1, PHASE=serverless
-	$(SUITES) $(if $(WITH_EXTENDED),,--only=basic)
+test: $(if $(WITH_EXTENDED),$(READY) $(GRPC_READY),$(TEST_READY)) ## Run the core's tests and one of each other file, without servers; PARTS=kafka runs a whole folder, CORES=1
+ifeq ($(WITH_EXTENDED),)
+	$(QUICK_TESTS)
+	@echo 'The quick tests passed. To run the rest: make test-extended'
+else
+	$(SUITES)
+endif
 
-test-extended: $(READY) $(GRPC_READY) ## Run the tests that start interpreters, run the docs, build wheels or need .venv-grpc; same options
-	$(if $(filter test,$(MAKECMDGOALS)),@:,$(SUITES) --only=extended)
+test-extended: $(READY) $(GRPC_READY) ## Run the other tests, except slow ones and those whose server is not running; PARTS=kafka, CORES=1, PHASE=serverless
+	$(if $(filter test,$(MAKECMDGOALS)),@:,$(SUITES) --without-quick)
 
 test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests including slow ones, then test-mysql; PARTS=kafka
 	PRAGMATIC_DDD_SERVICES=required $(SUITES) --all
@@ -58,6 +66,9 @@ test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests in
 
 test-mysql: $(READY) ## Run the MariaDB tests on MySQL 8.4 (needs micromamba); QUICK=1, MYSQL=8.0
 	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.tooling.on_mysql $(if $(QUICK),$(QUICK_MYSQL_TESTS))
+
+coverage: $(TEST_READY) ## Show the lines and branches that `make test` does not reach; TESTS=tests/unit, CORES=1
+	$(QUICK_TESTS) --cov --cov-report=term --cov-report=html:build/coverage-html $(TESTS)
 
 check: $(READY) ## Check lint, formatting, types, import rules, the references in tests and installed dependencies
 	$(BIN)/ruff check
@@ -96,7 +107,7 @@ cdc: $(READY) ## Test change data capture on Kafka Connect; QUICK=1, PARTS="post
 	$(BIN)/python -m tests.acceptance.cdc $(if $(QUICK),--quick) $(PARTS)
 
 model: $(READY) ## Run the model-based outbox test; SEED=7, EXAMPLES=2000
-	$(BIN)/pytest tests/model/test_model.py $(if $(SEED),--hypothesis-seed=$(SEED))
+	$(BIN)/pytest -m "" tests/model/test_model.py $(if $(SEED),--hypothesis-seed=$(SEED))
 
 model-durable: $(READY) ## Run the model-based test of deliveries and timers on each running database; SEED=7, RUNS=200
 	$(BIN)/pytest tests/model/durable -m slow

@@ -1,7 +1,6 @@
 """Tests each supported Python with the oldest and newest allowed dependencies.
 
-Each session runs both the basic and the extended tests. `make test test-extended` covers the locked
-versions.
+Each session runs all but the slow tests. `make test test-extended` covers the locked versions.
 """
 
 import nox
@@ -19,7 +18,7 @@ def minimum(session: nox.Session) -> None:
     """Run the tests with the oldest packages that pyproject.toml accepts."""
     session.install("--no-deps", "--require-hashes", "-r", "requirements/minimum.txt")
     session.install("--no-deps", "--no-build-isolation", "--editable", ".")
-    session.run("pytest", "-m", "not slow", *session.posargs)
+    session.run("pytest", *session.posargs)
 
 
 @nox.session(python=PYTHONS)
@@ -27,7 +26,7 @@ def latest(session: nox.Session) -> None:
     """Run the tests with the newest packages."""
     requirements = nox.project.dependency_groups(PROJECT, "test", "frameworks")
     session.install(*requirements, "--editable", ".[all]")
-    session.run("pytest", "-m", "not slow", *session.posargs)
+    session.run("pytest", *session.posargs)
 
 
 @nox.session(python=PYTHONS)
@@ -35,4 +34,4 @@ def latest_grpc(session: nox.Session) -> None:
     """Run the RocketMQ gRPC tests, which need a separate environment."""
     requirements = nox.project.dependency_groups(PROJECT, "test")
     session.install(*requirements, "--editable", ".[orjson,rocketmq-grpc,testing]")
-    session.run("pytest", "-m", "not slow", "tests/adapters/rocketmq_grpc", *session.posargs)
+    session.run("pytest", "tests/adapters/rocketmq_grpc", *session.posargs)

@@ -1,5 +1,6 @@
-"""Shared pytest hooks: the ``service``, ``extended`` and ``slow`` markers, and process setup."""
+"""Shared pytest hooks: the markers that select tests, and process setup."""
 
+import contextlib
 import functools
 import gc
 import importlib.metadata
@@ -15,12 +16,15 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.support import servers
-from tests.tooling.extended import is_implicitly_extended, require_marker_for_interpreters
+from tests.tooling import extended
+from tests.tooling.quick import quick_tests
 from tests.tooling.redundant_variants import is_redundant
+from tests.tooling.scratch import temporary_files_in_memory
 
 _ROOT = Path(__file__).parent.parent
 _BUILD = _ROOT / "build"
 _GRPC_TESTS = Path(__file__).parent / "adapters" / "rocketmq_grpc"
+_EXTENDED_FOLDERS = {_ROOT / folder for folder in extended.FOLDERS}
 _HAS_GRPC_CLIENT = any(importlib.metadata.distributions(name="rocketmq-python-client"))
 
 pytest.register_assert_rewrite("pragmatic_ddd.testing", "tests.broker_suites.foreign_topics")
@@ -31,12 +35,17 @@ settings.load_profile("untimed")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register ``needs_server``, restore the SIGINT handler and give subprocesses a bytecode cache.
+    """Register markers, restore the SIGINT handler and give subprocesses a bytecode cache.
 
     A shell starts background jobs with SIGINT ignored, but some tests send it. If writing bytecode
     is disabled, subprocesses share a temporary cache that is removed after the run.
     """
     config.addinivalue_line("markers", "needs_server: added to a test whose service is a server")
+    config.addinivalue_line("markers", "quick: added to the tests that `make test` runs")
+    if _is_quick_run(config):
+        scratch = contextlib.ExitStack()
+        scratch.enter_context(temporary_files_in_memory())
+        config.add_cleanup(scratch.close)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if os.environ.pop("PYTHONDONTWRITEBYTECODE", None):
@@ -46,12 +55,18 @@ def pytest_configure(config: pytest.Config) -> None:
         config.add_cleanup(compiled.cleanup)
 
 
+def _is_quick_run(config: pytest.Config) -> bool:
+    return config.getoption("markexpr") == "quick"
+
+
 def pytest_report_header() -> str | None:
     return None if _HAS_GRPC_CLIENT else f"{_GRPC_TESTS.name}: runs only in .venv-grpc"
 
 
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Ignore the RocketMQ gRPC tests unless their client is installed."""
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Ignore the extended folders in a quick run, and the gRPC tests without their client."""
+    if collection_path in _EXTENDED_FOLDERS and _is_quick_run(config):
+        return True
     return True if collection_path == _GRPC_TESTS and not _HAS_GRPC_CLIENT else None
 
 
@@ -61,16 +76,18 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     item.extra_keyword_matches.update(f"needs_{service}" for service in services)
     if any(servers.is_server(service) for service in services):
         item.add_marker("needs_server")
-    if is_implicitly_extended(item):
+    if extended.is_implicitly_extended(item):
         item.add_marker(pytest.mark.extended)
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m deselects anything
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark the redundant variants ``slow``, and reject that marker on a cited test."""
+    """Mark the ``quick`` tests and the redundant, ``slow`` ones. Reject a cited slow test."""
     for item in items:
         if is_redundant(item.nodeid) and _citation(item) not in _cited_tests():
             item.add_marker(pytest.mark.slow)
+    for item in quick_tests(items):
+        item.add_marker("quick")
     slow = {_citation(item) for item in items if item.get_closest_marker("slow")}
     if slow and (cited := slow & _cited_tests()):
         raise pytest.UsageError(
@@ -120,7 +137,7 @@ def _start_hypothesis() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item):
-    with require_marker_for_interpreters(item):
+    with extended.require_marker_for_interpreters(item):
         return (yield)
 
 

@@ -1,4 +1,4 @@
-"""Decides which tests run in ``make test-extended`` instead of ``make test``.
+"""Decides which tests are ``extended``, and so never run in ``make test``.
 
 Starting a Python interpreter and importing the library costs as much CPU time as dozens of other
 tests. A test that does so needs the ``extended`` marker, and fails without it.
@@ -22,7 +22,7 @@ FOLDERS = (
     "tests/wheel",
 )
 _GRPC_SERVICES = {"grpc-python", "rocketmq-grpc"}
-# A test with a service costs nothing on a new machine, where `make test` skips it.
+# `make test` runs no test with one of these markers.
 _MAY_START_INTERPRETERS = ("extended", "service", "slow")
 # Python itself, or a script of a virtual environment, anywhere in a command or a shell's line.
 _INTERPRETER = re.compile(r"(^|[\s/])python[\d.]*t?(\s|$)|\.venv[^/\s]*/bin/")

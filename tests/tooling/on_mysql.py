@@ -2,7 +2,8 @@
 
     python -m tests.tooling.on_mysql [PYTEST ARGUMENT ...]
 
-A ``-k`` argument replaces the default, ``-k needs_mariadb``.
+A ``-k`` argument replaces the default, ``-k needs_mariadb``. The slow tests are included, unless
+a ``-m`` argument excludes them.
 """
 
 import os
@@ -45,7 +46,7 @@ def _test(url: str, arguments: Sequence[str]) -> int:
     variables = {"PRAGMATIC_DDD_MARIADB_URL": url, "PRAGMATIC_DDD_SERVICES": "mariadb"}
     if "not slow" in arguments:
         variables |= WITHOUT_CA_BUNDLE
-    command = [sys.executable, "-m", "pytest", "-k", "needs_mariadb", *arguments]
+    command = [sys.executable, "-m", "pytest", "-k", "needs_mariadb", "-m", "", *arguments]
     return subprocess.run(command, env=os.environ | variables, check=False).returncode
 
 

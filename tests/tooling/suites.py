@@ -1,12 +1,11 @@
 """Runs the tests as concurrent pytest processes without overloading the machine.
 
     python -m tests.tooling.suites [--all] [--cores N] [--phase serverless|server]
-                           [--only basic|extended] [PART ...]
+                           [--without-quick] [PART ...]
 
 A part is the name of a folder in ``tests``, ``tests/adapters`` or ``tests/adapters/sqlalchemy``.
 The default is all tests.
 The phase "server" has the tests that declare a server, and "serverless" has all others.
-The group "extended" has the tests with that marker, and "basic" has all others.
 
 Each suite is a fixed set of folders, so its tests always run in the same order and its disposable
 servers start only once. Output goes to ``build/tests/[<phase>/]<suite>.log`` and is printed on
@@ -14,13 +13,10 @@ failure.
 """
 
 import argparse
-import contextlib
 import os
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -30,7 +26,7 @@ import pytest
 
 from tests.support import servers
 from tests.support.script import ROOT, STARTUP
-from tests.tooling import extended
+from tests.tooling.scratch import temporary_files_in_memory
 
 # The load of a suite, in cores. Tests with real timeouts can fail on an overloaded machine.
 _BUSY = 1.0
@@ -59,14 +55,11 @@ _SUITES = {
     "compat": (_WAITING, ["tests/compat"]),
 }
 _PHASES = {"serverless": "not needs_server", "server": "needs_server"}
-_GROUPS = {"basic": "not extended", "extended": "extended"}
 # PyMySQL parses the system's CA bundle for every connection, which takes 30 ms of CPU time. The
 # test servers do not need it, but downloads may: the wheel's tests and some slow tests download.
 WITHOUT_CA_BUNDLE = {"SSL_CERT_FILE": os.devnull}
 _LOGS = ROOT / "build" / "tests"
 _POLL_SECONDS = 0.05
-_MEMORY = Path("/dev/shm")
-_SCRATCH_BYTES = 8 * 2**30
 
 
 @attrs.frozen(eq=False)
@@ -108,7 +101,7 @@ def main() -> int:
     parser.add_argument("--all", action="store_true", help="include the tests marked slow")
     parser.add_argument("--cores", type=float, default=_cores(), help="how many cores to use")
     parser.add_argument("--phase", choices=_PHASES, help="only the tests without or with a server")
-    parser.add_argument("--only", choices=_GROUPS, help="only one group of tests")
+    parser.add_argument("--without-quick", action="store_true", help="omit what `make test` runs")
     parser.add_argument("parts", nargs="*", metavar="PART", help="a folder of tests, such as kafka")
     arguments = parser.parse_args()
     known = _folders_by_part()
@@ -117,28 +110,19 @@ def main() -> int:
     logs = _log_folder(arguments.phase)
     logs.mkdir(parents=True, exist_ok=True)
     suites = select_suites(
-        arguments.parts, includes_slow=arguments.all, phase=arguments.phase, group=arguments.only
+        arguments.parts,
+        includes_slow=arguments.all,
+        phase=arguments.phase,
+        includes_quick=not arguments.without_quick,
     )
     names = ", ".join(suite.name for suite in suites)
     print(f"Running {names}; logs are in {logs.relative_to(ROOT)}/", flush=True)
     missing = [] if arguments.phase == "serverless" else servers.unavailable()
     if missing := [service for service in missing if not service.endswith("-python")]:
         print(f"Not available (see `make services`): {', '.join(missing)}", flush=True)
-    with contextlib.ExitStack() as stack:
-        # The tests kill processes, never the machine, so SQLite need not wait for the disk.
-        if "TMPDIR" not in os.environ and _has_room_in_memory():
-            scratch = tempfile.TemporaryDirectory(
-                dir=_MEMORY, prefix="", ignore_cleanup_errors=True
-            )
-            os.environ["TMPDIR"] = stack.enter_context(scratch)
+    with temporary_files_in_memory():
         # Even a busy suite waits at times, which leaves enough for one more waiting suite.
         return run(suites, capacity=arguments.cores + _WAITING)
-
-
-def _has_room_in_memory() -> bool:
-    if not _MEMORY.is_dir() or os.statvfs(_MEMORY).f_flag & os.ST_NOEXEC:
-        return False
-    return shutil.disk_usage(_MEMORY).free >= _SCRATCH_BYTES
 
 
 def _log_folder(phase: str | None) -> Path:
@@ -163,7 +147,7 @@ def select_suites(
     *,
     includes_slow: bool = False,
     phase: str | None = None,
-    group: str | None = None,
+    includes_quick: bool = True,
 ) -> list[Suite]:
     """Return the suites that run the given parts, or all tests if there are no parts."""
     known = _folders_by_part()
@@ -180,11 +164,15 @@ def select_suites(
             for folder in wanted
             if _is_within(folder, folders) and not _is_within(folder, left_out)
         ]
-        if group == "basic":
-            selection = [folder for folder in selection if not _is_within(folder, extended.FOLDERS)]
         if selection:
             selection += [f"--ignore={folder}" for folder in left_out]
-            suite = _suite(name, selection, includes_slow=includes_slow, phase=phase, group=group)
+            suite = _suite(
+                name,
+                selection,
+                includes_slow=includes_slow,
+                phase=phase,
+                includes_quick=includes_quick,
+            )
             suites.append(suite)
     return suites
 
@@ -199,15 +187,15 @@ def _suite(
     *,
     includes_slow: bool,
     phase: str | None,
-    group: str | None,
+    includes_quick: bool,
 ) -> Suite:
     load, folders = _SUITES[name]
     markers = [] if includes_slow else ["not slow"]
     if phase:
         markers.append(_PHASES[phase])
-    if group:
-        markers.append(_GROUPS[group])
-    options = ["-m", " and ".join(markers)] if markers else []
+    if not includes_quick:
+        markers.append("not quick")
+    options = ["-m", " and ".join(markers)]  # if empty, it overrides the default of pyproject.toml
     variables = {} if includes_slow or "tests/wheel" in folders else WITHOUT_CA_BUNDLE
     if not includes_slow:  # the full run keeps the garbage collector's defaults
         folders_on_path = filter(None, [os.environ.get("PYTHONPATH"), str(STARTUP)])
@@ -222,8 +210,8 @@ def _suite(
         logs / f"{name}.log",
         load,
         variables,
-        # All of its tests may be in the other phase, and it need not have an extended test.
-        may_be_empty=phase is not None or group == "extended",
+        # All of its tests may be in the other phase, or quick.
+        may_be_empty=phase is not None or not includes_quick,
     )
 
 

@@ -82,12 +82,6 @@ def test_parts_select_their_folders_and_nothing_else():
     }
 
 
-def test_the_basic_tests_need_no_second_environment():
-    suites = select_suites([], group="basic")
-
-    assert {suite.command[0] for suite in suites} == {sys.executable}
-
-
 def test_each_rocketmq_client_runs_in_its_own_environment():
     pythons = {each.name: each.command[0] for each in select_suites(["rocketmq", "rocketmq_grpc"])}
 
@@ -117,18 +111,20 @@ def test_each_selected_file_belongs_to_exactly_one_suite(parts, folder):
 
 
 @pytest.mark.parametrize(
-    ("phase", "group", "expected"),
+    ("options", "expected"),
     [
-        ("serverless", None, ["test_unmarked", "test_programs", "test_on[local]", "test_costly"]),
-        ("server", None, ["test_both", "test_on[kafka]"]),
-        (None, "basic", ["test_unmarked", "test_both", "test_on[local]", "test_on[kafka]"]),
-        (None, "extended", ["test_programs", "test_costly"]),
+        ({"phase": "serverless"}, "unmarked programs on[local] costly"),
+        ({"phase": "server"}, "both on[kafka]"),
+        ({"includes_quick": False}, "programs both on[local] on[kafka] costly"),
+        ({"includes_slow": True}, "unmarked programs both on[local] on[kafka] costly long"),
     ],
+    ids=["serverless", "server", "without quick", "all"],
 )
 @pytest.mark.extended
-def test_the_markers_decide_the_phase_and_group_of_a_test(tmp_path, phase, group, expected):
+def test_the_markers_decide_the_phase_and_group_of_a_test(tmp_path, options, expected):
     (tmp_path / "test_a.py").write_text(_MARKED_TESTS)
-    (suite,) = select_suites(["unit"], phase=phase, group=group)
+    (tmp_path / "pytest.ini").write_text('[pytest]\naddopts = -m "not slow"')
+    (suite,) = select_suites(["unit"], **options)
     command = [word for word in suite.command if word != "tests/unit"]
 
     done = subprocess.run(
@@ -141,7 +137,7 @@ def test_the_markers_decide_the_phase_and_group_of_a_test(tmp_path, phase, group
     )
 
     selected = [line for line in done.stdout.splitlines() if line.startswith("test_a.py::")]
-    assert [line.rpartition("::")[2] for line in selected] == expected
+    assert [line.rpartition("::test_")[2] for line in selected] == expected.split()
 
 
 @pytest.mark.service("redis")
