@@ -26,6 +26,21 @@ _BUILD = _ROOT / "build"
 _GRPC_TESTS = Path(__file__).parent / "adapters" / "rocketmq_grpc"
 _EXTENDED_FOLDERS = {_ROOT / folder for folder in extended.FOLDERS}
 _HAS_GRPC_CLIENT = any(importlib.metadata.distributions(name="rocketmq-python-client"))
+# Rich, Typer, argparse and Python's tracebacks choose their colours and widths by these.
+_TERMINAL_VARIABLES = (
+    "COLORTERM",
+    "COLUMNS",
+    "FORCE_COLOR",
+    "GITHUB_ACTIONS",
+    "LINES",
+    "NO_COLOR",
+    "PY_COLORS",
+    "PYTHON_COLORS",
+    "TERM",
+    "TERMINAL_WIDTH",
+    "TTY_COMPATIBLE",
+    "TTY_INTERACTIVE",
+)
 
 pytest.register_assert_rewrite("pragmatic_ddd.testing", "tests.broker_suites.foreign_topics")
 
@@ -57,6 +72,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def _is_quick_run(config: pytest.Config) -> bool:
     return config.getoption("markexpr") == "quick"
+
+
+def pytest_sessionstart() -> None:
+    """Hide the terminal's variables from the tests, after pytest has chosen its own colours."""
+    for name in _TERMINAL_VARIABLES:
+        os.environ.pop(name, None)
 
 
 def pytest_report_header() -> str | None:

@@ -3,6 +3,7 @@
 import datetime as dt
 import io
 import logging
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -149,7 +150,8 @@ def test_dead_letters_are_paginated(operator: Operator) -> None:
 def test_a_closed_pipe_ends_the_list_without_an_error(operator: Operator) -> None:
     operator.add_dead_letters(*[a_message(f"m{number}", of=str(number)) for number in range(50)])
     operator.add_dead_letters(a_message("m", of="a"), error="x" * 4000)
-    command = f"{sys.executable} -m pragmatic_ddd_relay failed --app tests.adapters.relay.shop:"
+    python = shlex.quote(sys.executable)
+    command = f"{python} -m pragmatic_ddd_relay failed --app tests.adapters.relay.shop:"
 
     done = subprocess.run(
         ["bash", "-c", f"set -o pipefail; {command}application | true"],
