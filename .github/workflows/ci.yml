@@ -15,7 +15,6 @@ concurrency:
   cancel-in-progress: true
 
 env:
-  FORCE_COLOR: "1"
   PIP_DISABLE_PIP_VERSION_CHECK: "1"
   PYTHON: python3 # the job's version, not the distribution's
 
@@ -148,7 +147,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: make test test-extended
+      - run: make test-extended PHASE=server
 
   wheel:
     runs-on: ubuntu-24.04
