@@ -527,3 +527,16 @@ def test_any_route_is_rejected_or_usable(data):
     name, queue = queue_of(parsed, "order-1")
 
     assert 0 <= queue < parsed.queues.get(name, 1) or not name
+
+
+def test_a_connection_that_timed_out_is_not_used_again(connect, names, broker):
+    """Its late response would fail the next send."""
+    broker.respond = lambda *_: None
+    manager = connect(names, timeout=_SHORT)
+
+    def has_sent_twice():  # on a loaded machine, a send may time out before it is written
+        _results(manager, "order-1")
+        return len(broker.requests) >= 2
+
+    assert holds(has_sent_twice, _DEADLINE)
+    assert len(broker.requests) <= len(broker.connections)

@@ -9,16 +9,19 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import (
     AggregateNotFoundError,
+    CommitOutcomeUnknownError,
     ConcurrencyError,
     OutboxStoreError,
     UnitOfWorkError,
 )
 from pragmatic_ddd.ports import IUnitOfWork
+from pragmatic_ddd_local import InMemoryRepository, InMemoryTransactionOperations
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork, SqlAlchemyUnitsOfWork
 from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import Booking, Lorry, Order, Vehicle
+from tests.adapters.sqlalchemy.models import Booking, Lorry, Order, Ticket, Vehicle
 from tests.adapters.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
@@ -240,3 +243,55 @@ def test_an_async_sessionmaker_is_rejected(shop: Shop) -> None:
 
     with pytest.raises(UnitOfWorkError, match="AsyncSession"):
         SqlAlchemyUnitsOfWork(sessions)
+
+
+def test_a_database_error_after_the_commit_is_an_unknown_outcome(shop: Shop) -> None:
+    def query_missing_table(_session: Session) -> None:
+        with shop.engine.connect() as connection:
+            connection.exec_driver_sql("SELECT * FROM missing")
+
+    with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
+        sa.event.listen(work.session, "after_commit", query_missing_table)
+        work.add(Order.place("o1"))
+        with pytest.raises(CommitOutcomeUnknownError):
+            work.commit()
+
+    assert shop.rows() == ["order.placed"]
+
+
+def test_an_id_that_cannot_be_an_integer_key_is_not_found(shop: Shop) -> None:
+    with SqlAlchemyUnitsOfWork(shop.sessions)() as work, pytest.raises(AggregateNotFoundError):
+        work.get(Ticket, "seven")
+
+
+class Voucher(AggregateRoot, name="test.voucher"):
+    """Not mapped."""
+
+    id: str
+
+
+class Vouchers(InMemoryRepository[Voucher]):
+    def __init__(self, session: Session) -> None:
+        super().__init__(Voucher, InMemoryTransactionOperations())
+        self.session = session
+
+
+def test_an_unmapped_aggregate_is_found_only_from_registration_to_removal(shop: Shop) -> None:
+    voucher = Voucher(id="v1", version=1)
+    with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
+        with pytest.raises(TypeError, match="is not mapped"):
+            work.get(Voucher, "v1")
+        work.register(voucher, repository=Vouchers(work.session))
+        assert work.get(Voucher, "v1") is voucher
+        work.remove(voucher)
+        with pytest.raises(AggregateNotFoundError):
+            work.get(Voucher, "v1")
+
+
+def test_a_custom_repository_on_another_session_is_rejected(shop: Shop) -> None:
+    with (
+        shop.sessions() as other_session,
+        SqlAlchemyUnitsOfWork(shop.sessions)() as work,
+        pytest.raises(UnitOfWorkError, match="uses another session"),
+    ):
+        work.register(Voucher(id="v1"), repository=Vouchers(other_session))

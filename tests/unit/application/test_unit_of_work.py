@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 
 from pragmatic_ddd.application.unit_of_work import UnitOfWork
-from pragmatic_ddd.errors import AggregateNotFoundError, UnitOfWorkError
+from pragmatic_ddd.domain import invariant
+from pragmatic_ddd.errors import AggregateNotFoundError, ForeignEventError, UnitOfWorkError
 from tests.unit.application.orders import Invoice, Order, Shop
 
 
@@ -153,3 +154,49 @@ def test_invalid_arguments_are_rejected(shop: Shop) -> None:
     for name in arguments:
         with pytest.raises(TypeError, match=f"{name} = 5"):
             UnitOfWork(**arguments | {name: wrong})
+
+
+def test_ctrl_c_during_a_commit_restores_the_events_and_the_version(shop: Shop) -> None:
+    class InterruptedOrder(Order):
+        def trigger_data_sync_hook(self) -> None:
+            raise KeyboardInterrupt
+
+    order = Order.place("o1", "cup")
+    events = order.triggered_events.snapshot()
+    with shop.work() as work:
+        work.add(order)
+        work.add(InterruptedOrder(id="o2"))
+        with pytest.raises(KeyboardInterrupt):
+            work.commit()
+
+    assert order.version == 0
+    assert order.triggered_events.snapshot() == events
+    assert shop.orders.find_by_id("o1") is None
+
+
+def test_an_event_that_was_collected_under_another_id_fails_the_commit(shop: Shop) -> None:
+    duplicate = Order(id="o2")
+    duplicate.triggered_events.reset(Order.place("o1").triggered_events.mark())
+    with shop.work() as work:
+        work.add(duplicate)
+        with pytest.raises(ForeignEventError):
+            work.commit()
+
+    assert shop.orders.find_by_id("o2") is None
+    assert shop.published == []
+
+
+def test_a_removed_aggregate_need_not_satisfy_its_invariants(shop: Shop) -> None:
+    class FilledOrder(Order):
+        @invariant("has no lines")
+        def has_lines(self) -> bool:
+            return bool(self.lines)
+
+    shop.orders.save(FilledOrder(id="o1", lines=["cup"]))
+    with shop.work() as work:
+        order = work.get(Order, "o1")
+        order.lines.clear()
+        work.remove(order)
+        work.commit()
+
+    assert shop.orders.find_by_id("o1") is None

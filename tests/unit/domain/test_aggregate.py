@@ -345,6 +345,11 @@ def test_expect_version_compares_the_version() -> None:
             order.expect_version(invalid)
 
 
+def test_expect_version_rejects_a_higher_version() -> None:
+    with pytest.raises(VersionMismatchError, match="has version 3, but version 4 was expected"):
+        Order(id="1", version=3).expect_version(4)
+
+
 def test_a_field_that_hides_a_member_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     class Flags:
         broken_rules = ()

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.diagnosis import Severity
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.errors import ConfigurationError, EventSerializationError
+from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
 from pragmatic_ddd.ports import Delivered, FailedTry, OutboxStatus
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation
@@ -309,3 +309,13 @@ def test_confirmed_rows_are_not_read_even_with_statistics_from_an_outage(outbox)
     assert {"lag", "waiting_ids", "confirm", "release", "requeued_ids"} <= costs.most.keys()
     assert {"confirmable_ids", "waiting", "lock_confirmable"} <= costs.most.keys()
     assert max(costs.most.values()) < 100, costs.most
+
+
+def test_rows_that_were_read_on_another_server_are_not_confirmed(outbox):
+    store = store_of(outbox, "cdc")
+    store.store([a_message("paid")])
+
+    with pytest.raises(OutboxStoreError, match="restarted or failed over"):
+        store.cdc.pinned_to("another server").confirm(store.cdc.waiting_ids())
+
+    assert rows(store) == [("paid", "unconfirmed")]

@@ -13,7 +13,12 @@ from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd.application.inbox.arrival import arrival_of
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, EventEncoding, OutboxRelay
-from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
+from pragmatic_ddd.errors import (
+    ConfigurationError,
+    OutboxSchemaError,
+    OutboxStoreError,
+    UnitOfWorkError,
+)
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.support.databases import EVERY_DATABASE, own_database
@@ -334,3 +339,18 @@ def test_an_inbox_does_not_mark_an_event_whose_handler_is_async(engine):
         inbox.handle(arrival_of(Noted(aggregate_id="1"), "s"), handler)
 
     assert counts(engine, INBOX) == [0, 0, 0]
+
+
+def test_nothing_is_stored_if_the_check_of_the_schema_cannot_connect(engine):
+    def reject_connection(*_):
+        raise engine.dialect.loaded_dbapi.OperationalError("too many connections")
+
+    _, sessions = wire(engine)
+    commit_order(sessions())  # leaves a connection in the pool for the second order
+    sa.event.listen(engine, "do_connect", reject_connection, once=True)
+
+    with pytest.raises(OutboxStoreError, match="too many connections"):
+        commit_order(sessions(), "2", default_schema=A)
+
+    engine.dispose()  # the pooled connection may have kept the other schema
+    assert counts(engine, OUTBOX) == [1, 0, 0]

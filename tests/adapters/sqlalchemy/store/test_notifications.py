@@ -327,3 +327,32 @@ def test_an_engine_notifies_although_it_shares_its_id_with_a_collected_one(outbo
         store.store([a_message()])
 
         assert count() == 1
+
+
+def fail_to_start(*_):
+    raise RuntimeError("can't start new thread")
+
+
+def test_a_notifier_without_a_thread_starts_at_the_next_commit(writer, monkeypatch, caplog):
+    with spy(writer) as count:
+        with monkeypatch.context() as patch:
+            patch.setattr(notifications, "start_thread", fail_to_start)
+            writer.store([a_message(of="1")])
+        writer.store([a_message(of="2")])
+
+        assert count() == 1
+    assert "cannot notify relays" in caplog.text
+
+
+def test_a_relay_polls_if_its_listener_gets_no_thread(outbox, writer, monkeypatch, caplog):
+    class UnavailableThread(listener.JoinableThread):
+        start = fail_to_start
+
+    monkeypatch.setattr(listener, "JoinableThread", UnavailableThread)
+    outbox.store().store([a_message("paid")])
+    publisher = Publisher()
+
+    with OutboxRelay(store=writer, publisher=publisher, config=HOURLY):
+        eventually(lambda: publisher.sent == ["paid"])
+
+    assert "this process only polls" in caplog.text

@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
+from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import (
@@ -24,8 +24,10 @@ from pragmatic_ddd.testing.messages import (
     message_ids,
 )
 from pragmatic_ddd_local import CountingMetrics
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from tests.adapters.sqlalchemy.statements import once_after
 from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
@@ -396,3 +398,37 @@ def test_a_server_that_is_too_old_is_rejected(monkeypatch: pytest.MonkeyPatch) -
 
         with pytest.raises(OutboxSchemaError, match=r"requires .*MariaDB 10.6.*got 5.5.68"):
             store.claim_pending(batch_size=1, lease=A_MINUTE)
+
+
+def test_a_row_between_two_dead_letters_is_parked(database: OutboxDatabase) -> None:
+    store = database.store()
+    store.store([a_message(version=version) for version in (1, 2, 3)])
+    first, between, last = store.claim_pending(batch_size=3, lease=A_MINUTE)
+    store.mark_failed(failed(first, last))
+    store.release([between])
+
+    assert store.tidy() == 1
+
+
+def test_a_replay_succeeds_although_the_search_for_parked_rows_fails(
+    database: OutboxDatabase, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail() -> None:
+        raise OutboxStoreError("the connection was lost")
+
+    statements = outbox_dialect(database.table, database.engine.dialect).statements
+    once_after(database.engine, statements.find_parked, fail)
+    store = database.store()
+    store.store([a_message("dead")])
+    store.mark_failed(failed(*store.claim_pending(batch_size=1, lease=A_MINUTE)))
+
+    assert store.replay(["dead"]) == 1
+    assert "may be sent up to an hour late: the connection was lost" in caplog.text
+
+
+def test_sqlite_has_no_snapshot_for_a_connector(tmp_path: Path) -> None:
+    with (
+        outbox_database(sqlite_engine(tmp_path)) as database,
+        pytest.raises(ConfigurationError, match="got SQLite"),
+    ):
+        _ = database.store().cdc.snapshot_condition

@@ -4,7 +4,8 @@ import datetime as dt
 
 import pytest
 
-from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.outbox.backoff import Backoff, RelayErrors
+from pragmatic_ddd_local import CountingMetrics
 
 SECOND = dt.timedelta(seconds=1)
 
@@ -46,3 +47,12 @@ def test_a_non_positive_delay_is_rejected(wrong: dt.timedelta) -> None:
         Backoff(base=wrong, cap=SECOND)
     with pytest.raises(ValueError, match="cap"):
         Backoff(base=SECOND, cap=wrong)
+
+
+def test_a_successful_round_restarts_the_backoff_of_the_relay() -> None:
+    errors = RelayErrors(poll_interval=SECOND, metrics=CountingMetrics())
+    delays = [errors.record(RuntimeError("failed round")) for _ in range(4)]
+
+    errors.reset()
+
+    assert errors.record(RuntimeError("failed round")) <= SECOND < delays[-1]

@@ -2,6 +2,7 @@ from collections.abc import Mapping
 
 import pytest
 
+from pragmatic_ddd.application.message_context import with_headers
 from pragmatic_ddd.application.outbox import EventEncoding, OutboxRecorder
 from pragmatic_ddd.application.outbox.encoding import MAX_HEADER_LENGTH
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
@@ -165,3 +166,21 @@ def test_the_recorder_rejects_an_event_of_another_aggregate() -> None:
         recorder.record("shop.order", "o2", OrderPaid(aggregate_id="o1"))
 
     assert written == []
+
+
+def test_explicit_headers_override_those_of_the_headers_function() -> None:
+    event = with_headers(OrderPaid(aggregate_id="o1"), {"tenant": "explicit"})
+    defaults = {"tenant": "default", "region": "eu"}
+
+    message = encoding(headers=defaults).encode(event, aggregate_type="shop.order")
+
+    assert message.headers == {"tenant": "explicit", "region": "eu"}
+
+
+def test_a_payload_of_exactly_the_largest_size_is_accepted() -> None:
+    payload = b"1" * 2048
+    limited = EventEncoding(serializer=OneSerializer(payload), largest_payload_bytes=len(payload))
+
+    message = limited.encode(OrderPaid(aggregate_id="o1"), aggregate_type="shop.order")
+
+    assert message.payload == payload

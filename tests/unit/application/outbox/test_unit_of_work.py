@@ -4,7 +4,9 @@ from pragmatic_ddd.application.outbox import (
     EagerOutboxPublisher,
     EagerPoolConfig,
     EventEncoding,
+    OutboxRecorder,
     OutboxUnitOfWork,
+    unit_of_work,
 )
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import (
@@ -21,6 +23,7 @@ from pragmatic_ddd_local import (
     InMemoryRepository,
     InMemoryTransactionOperations,
 )
+from tests.support.warning_codes import warning_codes
 from tests.unit.application.outbox.builders import DEADLINE
 
 
@@ -465,3 +468,33 @@ def test_the_events_of_a_joined_transaction_are_left_to_the_relay(
     assert shop.delivered() == []
     (claim,) = shop.store.claim_pending(batch_size=10, lease=DEADLINE)
     assert claim.message.event_type == "shop.order.placed"
+
+
+def test_a_store_that_cannot_join_the_transaction_is_reported(caplog, monkeypatch) -> None:
+    monkeypatch.setattr(unit_of_work, "_misuse", unit_of_work._misuse.scoped())  # once per process
+    transactions = InMemoryTransactionOperations()
+    order = Order(id="o1")
+    order.place()
+
+    with OutboxUnitOfWork(
+        transactions=transactions,
+        repositories={Order: InMemoryRepository(Order, transactions)},
+        store=InMemoryOutboxStore(transactions=InMemoryTransactionOperations()),
+        encoding=EventEncoding(serializer=NameSerializer()),
+    ) as work:
+        work.add(order)
+        work.commit()
+
+    assert warning_codes(caplog) == ["events-committed-separately"]
+
+
+def test_a_recorder_without_a_timer_table_cannot_schedule_an_event() -> None:
+    written: list[OutboxMessage] = []
+    encoding = EventEncoding(serializer=NameSerializer())
+    recorder = OutboxRecorder(encoding=encoding, write=written.append)
+    event = OrderPaid(aggregate_id="o1")
+
+    with pytest.raises(UnitOfWorkError, match="timer"):
+        recorder.schedule_event("shop.order", "o1", event, name="payment", after=DEADLINE)
+
+    assert written == []

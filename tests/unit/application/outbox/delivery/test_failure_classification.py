@@ -11,6 +11,7 @@ from pragmatic_ddd.errors import (
     EventPublishError,
     EventRejectedError,
     EventUnconfirmedError,
+    OutboxSchemaError,
 )
 from tests.unit.application.outbox.builders import seconds
 
@@ -258,3 +259,16 @@ def test_an_outage_is_logged_once_and_so_is_its_end(
     levels = [record.levelno for record in caplog.records]
     assert levels == [logging.WARNING, logging.INFO]
     assert "connection refused" in caplog.records[0].getMessage()
+
+
+def test_an_outage_does_not_hide_an_error_that_needs_a_repair(caplog) -> None:
+    health = BrokerHealth()
+    health.failed("m1", BrokerUnavailableError("m1", "orders", "connection refused"))
+    permanent = BrokerUnavailableError("m1", "orders", "a table is missing")
+    permanent.__cause__ = OutboxSchemaError("a table is missing")
+
+    for _ in range(2):
+        health.failed("m1", permanent)
+
+    (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
+    assert "a table is missing" in record.getMessage()

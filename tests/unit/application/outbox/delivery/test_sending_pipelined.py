@@ -253,3 +253,19 @@ def test_a_clock_that_cannot_be_read_loses_nothing(
         [2, 3, 5],
     )
     assert publisher.waves == []
+
+
+def test_a_message_whose_result_cannot_be_classified_is_postponed(
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+) -> None:
+    class UnclassifiableError(EventPublishError):
+        @property
+        def retryable(self) -> bool:
+            raise RuntimeError("a bug in the adapter")
+
+    publisher.answers[id_of(1)] = UnclassifiableError(id_of(1), "topic", "not now")
+
+    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
+
+    assert [(failure.claimed.id, failure.counted) for failure in outcome.failed] == [(1, False)]
+    assert [delivered.claimed.id for delivered in outcome.sent] == [4, 5]

@@ -15,6 +15,7 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelayConfig,
 )
 from pragmatic_ddd.application.outbox.delivery import slow_sends
+from pragmatic_ddd.application.threads import Task
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, waits_for
@@ -278,3 +279,69 @@ def test_the_eager_publisher_replaces_a_blocked_worker(store, gate, caplog):
 
     assert eager.metrics.count("published") == 3
     assert caplog.text.count("outbox eager: message a.2") == 1
+
+
+def test_a_second_ctrl_c_ends_the_stand_in_without_waiting_for_its_sends(store, gate, monkeypatch):
+    store.store(messages("a.1", "b.1"))
+    relay = relay_over(store, blocking(gate, "b.1"))
+    stand_ins = []
+    join = Task.join
+
+    def confirm_after_the_stand_in_has_sent(_, confirm):
+        eventually(lambda: len(relay.publisher.tried) == 2)
+        return confirm()
+
+    def interrupt_twice(task):
+        if task.name == "outbox-relay-stand-in" and len(stand_ins) < 2:
+            stand_ins.append(task)
+            raise KeyboardInterrupt
+        join(task)
+
+    relay.publisher.on("a.1", confirm_after_the_stand_in_has_sent)
+    monkeypatch.setattr(Task, "join", interrupt_twice)
+
+    with pytest.raises(KeyboardInterrupt):
+        relay.run()
+
+    assert not stand_ins[0].is_alive()
+    assert [status(store, name) for name in ("a.1", "b.1")] == ["SENT", "PROCESSING"]
+
+
+def test_the_relay_sends_the_rest_itself_if_no_extra_thread_can_start(store, gate, monkeypatch):
+    begin = Task.begin
+
+    def fail_to_start(_task):
+        gate.set()
+        raise RuntimeError("can't start new thread")
+
+    def begin_unless_sender(task, start):
+        return begin(task, fail_to_start if task.name == "outbox-relay-send" else start)
+
+    monkeypatch.setattr(Task, "begin", begin_unless_sender)
+    store.store(messages("a.1", "b.1"))
+
+    with relay_over(store, blocking(gate, "a.1"), batch_size=1) as relay:
+        wait_until_sent(store, "a.1", "b.1")
+
+    assert sent_by(relay.publisher) == ["a.1", "b.1"]
+
+
+def test_nothing_is_claimed_while_a_possible_poison_message_is_sent(gate, monkeypatch):
+    clock = SettableClock()
+    store = ConcurrentStore(clock)
+    store.store(messages("a.1"))
+    store.claim_pending(batch_size=1, lease=seconds(1))  # by a relay that then crashes
+    clock.advance(seconds(2))
+    ticks = []
+    monkeypatch.setattr(slow_sends.StandIn, "_report_overdue", lambda _: ticks.append(None))
+
+    with relay_over(store, blocking(gate, "a.1", side_by_side=2), seconds(3600)) as relay:
+        eventually(lambda: ticks)
+        store.store(messages("b.1"))
+        relay.wake()
+        ticks.clear()
+        eventually(lambda: len(ticks) >= 3)
+        status_meanwhile = status(store, "b.1")
+        gate.set()
+
+    assert status_meanwhile is OutboxStatus.PENDING

@@ -18,6 +18,7 @@ from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.application.threads import JoinableThread
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports import Delivered, OutboxMessage, OutboxStatus, PublishPath, Receipt
+from pragmatic_ddd.ports.outbox_claim import current_claims
 from pragmatic_ddd.testing.faults import (
     ScriptedPublisher,
     fails,
@@ -1035,3 +1036,92 @@ def test_a_grace_that_is_too_short_for_the_publisher_is_rejected(
 
     with pytest.raises(ConfigurationError, match=r"outbox\.grace = 0:00:30"):
         EagerOutboxPublisher(store=store, publisher=publisher)
+
+
+class GuardedStore(WatchedStore):
+    """Raises ``problem`` when it is asked whether sending is allowed."""
+
+    problem: Exception
+
+    def check_may_send(self) -> None:
+        raise self.problem
+
+
+class BrokenMetrics(CountingMetrics):
+    def published(self, *_: object) -> None:
+        raise RuntimeError("no such label")
+
+    def relay_failed(self) -> None:
+        raise RuntimeError("no such label")
+
+
+class TestWithAGuardedStore:
+    @pytest.fixture
+    def store(self) -> GuardedStore:
+        return GuardedStore()
+
+    def test_a_store_that_forbids_sending_is_obeyed_and_logged_once(self, eager, store, caplog):
+        store.problem = ConfigurationError(["a connector has unconfirmed rows"])
+
+        for name in ("first", "second"):
+            push(eager, a_message(name, of=name))
+            assert is_idle(eager)
+            assert status(store, name) is OutboxStatus.PENDING
+
+        assert caplog.text.count("a connector has unconfirmed rows") == 1
+
+    def test_a_failed_check_does_not_prevent_the_send(self, eager, store):
+        store.problem = OutboxStoreError("the connection was lost")
+
+        push(eager, a_message("paid"))
+
+        assert is_idle(eager)
+        assert status(store, "paid") is OutboxStatus.SENT
+
+
+class TestWithBrokenMetrics:
+    @pytest.fixture
+    def metrics(self) -> BrokenMetrics:
+        return BrokenMetrics()
+
+    def test_a_failed_write_is_still_retried(self, eager, store, caplog):
+        store.before = failing("mark_sent")
+
+        push(eager, a_message("paid"))
+
+        eventually(lambda: status(store, "paid") is OutboxStatus.SENT)
+        assert "failed to record metrics" in caplog.text
+
+    def test_a_lane_that_its_send_has_marked_still_ends(self, eager, store, publisher, caplog):
+        def mark_as_sent(message, confirm):
+            claim = current_claims.get()[message.message_id]
+            store.mark_sent([Delivered(claimed=claim.claimed, receipt="stored")])
+            claim.is_marked = True
+            return confirm()
+
+        publisher.on("paid", mark_as_sent)
+
+        push(eager, a_message("paid"))
+
+        assert is_idle(eager)
+        assert "failed to record metrics" in caplog.text
+
+
+@pytest.mark.parametrize("is_marked", [True, False])
+def test_a_send_with_a_lost_response_counts_only_if_it_has_marked_its_row(
+    eager, store, publisher, metrics, is_marked
+):
+    def lose_response(message, _confirm):
+        claim = current_claims.get()[message.message_id]
+        claim.may_be_marked = True
+        if is_marked:
+            store.mark_sent([Delivered(claimed=claim.claimed, receipt="stored")])
+        raise BrokerUnavailableError(message.message_id, "orders", "the connection was lost")
+
+    publisher.on("paid", lose_response)
+
+    push(eager, a_message("paid"))
+
+    assert is_idle(eager)
+    assert metrics.count("published") == int(is_marked)
+    assert eager.health.is_away is not is_marked

@@ -241,3 +241,19 @@ def test_shutdown_waits_for_a_write_in_progress(store: ConcurrentStore, relay: O
 
     assert relay.shutdown()
     assert status(store, "m1") is OutboxStatus.SENT
+
+
+def test_an_exit_during_a_background_write_is_logged_and_loses_no_result(store, writer, caplog):
+    def exit_once(_name: str) -> None:
+        store.before = lambda _: None
+        raise SystemExit
+
+    store.store([a_message("paid")])
+    results = confirmed(claim(store, 1))
+    store.before = exit_once
+
+    writer.write_in_background(results)
+    writer.finish()
+
+    assert status(store, "paid") is OutboxStatus.SENT
+    assert "SystemExit" in caplog.text

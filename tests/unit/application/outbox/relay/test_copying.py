@@ -86,3 +86,12 @@ def test_useless_copies_are_suspended_for_at_most_a_minute(result, warnings, cap
         rounds.copier.now += 60
 
     assert len(caplog.records) == warnings
+
+
+def test_an_outage_is_raised_and_suspends_the_copies():
+    rounds = rounds_with(OutboxStoreError("the connection was lost"))
+
+    with pytest.raises(OutboxStoreError, match="the connection was lost"):
+        rounds.next()
+
+    assert not rounds.is_available()

@@ -218,3 +218,13 @@ def test_a_store_with_a_single_writer_is_purged_once_a_second(now):
     maintenance.step(round_was_full=False)
 
     assert maintenance.due_in() == dt.timedelta(seconds=1)
+
+
+def test_catching_up_ends_after_the_current_batch_when_it_is_stopped(
+    maintenance: OutboxMaintenance, store: CountingStore
+) -> None:
+    store.to_purge = 1000
+
+    maintenance.catch_up(stopped=lambda: "purge" in store.names())
+
+    assert store.to_purge == 900
