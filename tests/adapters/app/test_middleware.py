@@ -160,6 +160,7 @@ def test_invalid_middleware_is_rejected(middleware):
 @pytest.mark.parametrize(
     ("headers", "correlation_id"),
     [({"correlation-id": "r-1", "causation-id": "earlier"}, "r-1"), ({}, PAID.event_id)],
+    ids=["within a chain", "first of a chain"],
 )
 def test_a_follow_up_event_inherits_the_ids_and_only_the_listed_headers(
     engine, outbox_tester, headers, correlation_id
