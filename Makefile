@@ -68,7 +68,7 @@ test-mysql: $(READY) ## Run the MariaDB tests on MySQL 8.4 (needs micromamba); Q
 	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.tooling.on_mysql $(if $(QUICK),$(QUICK_MYSQL_TESTS))
 
 coverage: $(TEST_READY) ## Show the lines and branches that `make test` does not reach; TESTS=tests/unit, CORES=1
-	$(QUICK_TESTS) --cov $(TESTS)
+	$(QUICK_TESTS) $(TESTS) --cov
 
 check: $(READY) ## Check lint, formatting, types, import rules, the references in tests and installed dependencies
 	$(BIN)/ruff check
