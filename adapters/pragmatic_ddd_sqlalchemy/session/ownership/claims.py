@@ -26,21 +26,21 @@ class Claim:
         origin: The parent under which the child was stored, if that was loaded.
         parents: That parent and those that have received the child, in the order of receipt.
         had_no_parent: Whether the child was stored without a parent in this relationship.
-        receiver: The last parent to receive the child, if any has.
+        was_received: Whether any parent has received the child.
         caused_deletion: Whether the child was deleted because it lost this parent.
     """
 
     origin: object
     parents: list[object]
     had_no_parent: bool = False
-    receiver: object = None
+    was_received: bool = False
     caused_deletion: bool = False
 
     def receive(self, parent: object) -> None:
         """Record that a parent is the latest to receive the child."""
         earlier = [known for known in self.parents if known is not parent]
         self.parents = [*earlier, parent]
-        self.receiver = parent
+        self.was_received = True
 
 
 @attrs.frozen(eq=False)

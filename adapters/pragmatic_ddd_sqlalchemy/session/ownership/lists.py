@@ -13,6 +13,7 @@ from pragmatic_ddd_sqlalchemy.session.children import (
     foreign_key,
     is_key_value,
     loaded_members,
+    only_appended,
     parent_links,
 )
 from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
@@ -99,10 +100,14 @@ class Lists:
         return lists
 
     def _read(self, parent: State, relationship: Relationship) -> Contents:
-        history = attributes.get_history(parent.obj(), relationship.key, _WITHOUT_LOADING)
-        added = _states(history.added)
         loaded = loaded_members(parent, relationship)
-        copies = list(filter(is_shallow_copy, _newcomers(parent, relationship, loaded)))
+        if appended := only_appended(parent, relationship):
+            history = attributes.History(appended, (), ())
+        else:
+            history = attributes.get_history(parent.obj(), relationship.key, _WITHOUT_LOADING)
+        added = _states(history.added)
+        # The history takes a shallow copy for its original.
+        copies = list(filter(is_shallow_copy, appended or loaded))
         listed = loaded or list(added.values())
         if self.unadded is not None:
             listed += self.unadded.children_of(parent, relationship)
@@ -156,15 +161,6 @@ def _states(children: Sequence[object]) -> Mapping[State, object]:
     """Return children by their states, except for shallow copies of freed objects."""
     states = [instance_state(child) for child in children if child is not None]
     return {state: state.obj() for state in states if state.obj() is not None}
-
-
-def _newcomers(parent: State, relationship: Relationship, members: list[object]) -> list[object]:
-    """Return what a list has gained. Its history takes a shallow copy for the original."""
-    flushed = parent.committed_state.get(relationship.key)
-    if not isinstance(flushed, list):
-        return members
-    by_id = dict(zip(map(id, members), members, strict=True))
-    return [by_id[new_id] for new_id in by_id.keys() - map(id, flushed)]
 
 
 def parent_mark(child: State, relationship: Relationship) -> Any:  # noqa: ANN401  # see below

@@ -97,18 +97,17 @@ class Postponements:
             self._former_parents.update(parent for parent, _ in lists)
 
     def discard_overdue(self, state: State) -> None:
-        """Record that an object has been kept or deleted, or that the database requires it."""
+        """Let an orphan wait for an explicit flush."""
         self.overdue.pop(state, None)
         if not self.overdue:
             self.overdue_parts.clear()
             self._former_parents.clear()
 
-    def forget_if_deleted(self, link: Link) -> None:
-        """Forget an orphan if the last flush has deleted it."""
-        child, _ = link
-        if not child.persistent:
-            self.orphans.pop(link, None)
-            self.discard_overdue(child)
+    def forget(self, state: State) -> None:
+        """Record that a child has a parent again, or has been deleted."""
+        self.discard_overdue(state)
+        for link in parent_links(state.mapper):
+            self.orphans.pop((state, link.relationship), None)
 
     def note_unloading(self) -> None:
         """Record that an object was expired or expunged, so that any load may find an orphan."""
@@ -138,9 +137,7 @@ class Postponements:
                 attributes.flag_dirty(state.obj())
                 continue
             # The program takes it for deleted, and has expunged it or made it transient.
-            self.discard_overdue(state)
-            for link in parent_links(state.mapper):
-                self.orphans.pop((state, link.relationship), None)
+            self.forget(state)
             stored = self.session.get(cls, key, identity_token=token)
             if stored is not None:
                 self.session.delete(stored)

@@ -10,6 +10,7 @@ from tests.adapters.sqlalchemy.session.ownership.library import (
     ids,
     on_every_database,
 )
+from tests.adapters.sqlalchemy.session.ownership.shop import Option, Order
 
 
 @on_every_database
@@ -97,3 +98,15 @@ def test_its_deletion_precedes_a_bulk_insert(library):
         work.session.bulk_insert_mappings(Book, [{"id": 12, "shelf_id": 2}])
 
     assert library.stored(Book.shelf_id) == SHELVED | {12: 2}
+
+
+def test_the_child_is_deleted_if_its_new_parent_is(shop):
+    with shop.app.unit_of_work() as work:
+        lines = work.get(Order, "a").lines
+        cup, pot = lines
+        option = cup.options.pop()
+        pot.options.append(option)  # loading this list postpones the deletion
+        lines.remove(pot)
+        work.commit()
+
+    assert shop.select(Option.name) == []

@@ -218,3 +218,14 @@ def test_children_whose_key_has_another_python_type_are_removed(library):
         assert ids(work, Stamp) == []
 
     assert library.stored(Stamp.card_id) == {}
+
+
+def test_a_child_that_was_replaced_before_the_query_keeps_its_rows(library):
+    library.insert(Loan, [1], book_id=11)
+
+    with library.command() as work:
+        work.remove(work.get(Shelf, 1))
+        work.get(Shelf, 2).books.append(Book(id=11))
+        assert ids(work, Book) == [11, 21]
+
+    assert library.stored(Loan.book_id) == {1: 11}
