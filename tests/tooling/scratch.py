@@ -19,7 +19,7 @@ _SCRATCH_BYTES = 8 * 2**30
 @contextlib.contextmanager
 def temporary_files_in_memory() -> Iterator[None]:
     """Set ``TMPDIR`` to a new folder in memory, unless it is set or the memory is too small."""
-    if "TMPDIR" in os.environ or not _has_room_in_memory():
+    if "TMPDIR" in os.environ or not _has_enough_memory():
         yield
         return
     with (
@@ -31,7 +31,7 @@ def temporary_files_in_memory() -> Iterator[None]:
         yield
 
 
-def _has_room_in_memory() -> bool:
+def _has_enough_memory() -> bool:
     if not _MEMORY.is_dir() or os.statvfs(_MEMORY).f_flag & os.ST_NOEXEC:
         return False
     return shutil.disk_usage(_MEMORY).free >= _SCRATCH_BYTES

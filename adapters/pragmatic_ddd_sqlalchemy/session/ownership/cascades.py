@@ -84,12 +84,17 @@ def drop_reassigned(root: State) -> None:
             attributes.set_committed_value(root.obj(), relationship.key, value)
 
 
+def cascade_history(parent: State, relationship: Relationship) -> attributes.History:
+    """Return the history of a list, after loading it if the deletion of its parent would."""
+    loading = PassiveFlag.PASSIVE_OFF | PassiveFlag.NO_RAISE
+    passive = PassiveFlag.PASSIVE_NO_INITIALIZE if relationship.passive_deletes else loading
+    return attributes.get_history(parent.obj(), relationship.key, passive)
+
+
 def _cascade_targets(parent: State, relationship: Relationship) -> list[State]:
     if not relationship.cascade.delete:
         return []
-    loading = PassiveFlag.PASSIVE_OFF | PassiveFlag.NO_RAISE
-    passive = PassiveFlag.PASSIVE_NO_INITIALIZE if relationship.passive_deletes else loading
-    targets = attributes.get_history(parent.obj(), relationship.key, passive).non_deleted()
+    targets = cascade_history(parent, relationship).non_deleted()
     return [instance_state(target) for target in targets if target is not None]
 
 

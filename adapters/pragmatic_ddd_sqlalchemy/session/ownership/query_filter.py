@@ -8,12 +8,14 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, ORMExecuteState, class_mapper, with_loader_criteria
 from sqlalchemy.sql import visitors
 
+from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import COMMENTS
 from pragmatic_ddd_sqlalchemy.session.children import ParentLink, child_classes, parent_links
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import declared_references
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import Key, has_key
 
 _MAX_FILTERED_KEYS = 5000  # each is a parameter, and drivers limit their number
-_WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE)", re.IGNORECASE)
+_VERBS = "(INSERT|UPDATE|DELETE|REPLACE|MERGE)"
+_WRITE = re.compile(rf"{COMMENTS}(WITH\b.*[()]\s*)?{_VERBS}\s", re.IGNORECASE | re.DOTALL)
 
 
 def omit(statement: ORMExecuteState, root: Mapper[Any], keys: Sequence[Key]) -> list[Mapper[Any]]:
@@ -74,13 +76,15 @@ def is_write(clause: object) -> bool:
     return bool(getattr(clause, "is_dml", False))
 
 
-def deletes_referred_rows(statement: ORMExecuteState, root: Mapper[Any]) -> bool:
-    """Return whether a statement deletes from a table that a root or its children refer to."""
-    table = getattr(statement.statement, "table", None) if statement.is_delete else None
+def may_conflict(statement: ORMExecuteState, root: Mapper[Any]) -> bool:
+    """Return whether a statement inserts such a root, or deletes rows that one may refer to."""
+    table = getattr(statement.statement, "table", None)
     if not isinstance(table, sa.Table):
         return False
-    # An ORM statement has an annotated copy of the table.
-    return refers_to(root, [table.metadata.tables.get(table.key, table)])
+    table = table.metadata.tables.get(table.key, table)  # an ORM statement has an annotated copy
+    if statement.is_insert:
+        return table in root.tables
+    return statement.is_delete and refers_to(root, [table])
 
 
 def refers_to(root: Mapper[Any], tables: Iterable[sa.Table]) -> bool:

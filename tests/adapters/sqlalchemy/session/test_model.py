@@ -2,7 +2,7 @@
 
 Runs are deterministic, and a failing sequence is printed step by step. To try other sequences:
 
-    pytest tests/adapters/sqlalchemy/session/test_model.py --hypothesis-seed=<a number>
+    pytest -m "" tests/adapters/sqlalchemy/session/test_model.py --hypothesis-seed=<a number>
 """
 
 import gc

@@ -2,7 +2,7 @@
 
 For more load:
 
-    EVENTS=10000 pytest tests/adapters/sqlalchemy/store/test_claims_under_load.py
+    EVENTS=10000 pytest -m "" tests/adapters/sqlalchemy/store/test_claims_under_load.py
 """
 
 import os

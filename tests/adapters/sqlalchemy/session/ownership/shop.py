@@ -84,6 +84,7 @@ class Order(Base, Versioned, AggregateRoot, name="ownership.order"):
     __tablename__ = "orders"
     id: orm.Mapped[str] = orm.mapped_column(primary_key=True)
     note: orm.Mapped[str] = orm.mapped_column(default="")
+    code: orm.Mapped[str | None] = orm.mapped_column(unique=True)
     history: orm.Mapped[str] = orm.mapped_column(default="long", deferred=True)
     address = orm.relationship(Address, cascade="all, delete-orphan", uselist=False)
     folders = orm.relationship(Folder, cascade="all, delete-orphan")

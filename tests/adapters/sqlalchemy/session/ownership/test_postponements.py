@@ -6,6 +6,7 @@ from sqlalchemy import orm
 from tests.adapters.sqlalchemy.session.ownership.library import (
     SHELVED,
     Book,
+    Room,
     Shelf,
     ids,
     on_every_database,
@@ -110,3 +111,12 @@ def test_the_child_is_deleted_if_its_new_parent_is(shop):
         work.commit()
 
     assert shop.select(Option.name) == []
+
+
+def test_a_bulk_insert_flushes_no_other_change(library):
+    with library.command() as work:
+        work.get(Shelf, 1).books.pop()
+        work.get(Shelf, 2).room_id = 3
+        work.session.bulk_insert_mappings(Room, [{"id": 3, "version": 1}])
+
+    assert library.stored(Shelf.room_id) == {1: 1, 2: 3}

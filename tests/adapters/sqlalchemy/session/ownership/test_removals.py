@@ -112,7 +112,7 @@ def test_an_omitted_aggregate_frees_the_keys_of_its_children(library):
         assert ids(work, Book) == [11, 21]
 
     assert library.stored(Book.shelf_id) == {11: 2, 21: 2}
-    assert library.stored(Loan.book_id) == {}
+    assert library.stored(Loan.book_id) == {1: 11}
 
 
 @pytest.mark.parametrize("uses_statement", [False, True])
@@ -179,8 +179,10 @@ def test_sql_text_deletes_the_aggregate_only_if_it_names_its_tables(library, con
         assert work.session.scalars(sa.select(Sign.id).where(sa.text(condition))).all() == signs
 
 
-def test_merge_replaces_an_omitted_aggregate(library):
+@pytest.mark.parametrize("autoflush", [False, True])
+def test_merge_replaces_an_omitted_aggregate(library, autoflush):
     with library.command() as work:
+        work.session.autoflush = autoflush
         work.remove(work.get(Shelf, 1))
         assert ids(work, Shelf) == [2]
         work.session.merge(Shelf(id=1, room_id=1, name="new"))
@@ -220,12 +222,21 @@ def test_children_whose_key_has_another_python_type_are_removed(library):
     assert library.stored(Stamp.card_id) == {}
 
 
-def test_a_child_that_was_replaced_before_the_query_keeps_its_rows(library):
-    library.insert(Loan, [1], book_id=11)
-
+def test_an_insert_replaces_an_omitted_aggregate(library):
     with library.command() as work:
         work.remove(work.get(Shelf, 1))
-        work.get(Shelf, 2).books.append(Book(id=11))
-        assert ids(work, Book) == [11, 21]
+        assert ids(work, Shelf) == [2]
+        upsert = sa.insert(Shelf).prefix_with("OR IGNORE")
+        work.session.execute(upsert.values(id=1, room_id=1, version=1, name="new"))
 
-    assert library.stored(Loan.book_id) == {1: 11}
+    assert library.stored(Shelf.name) == {1: "new", 2: "shelf 2"}
+
+
+@pytest.mark.parametrize("prefix", ["-- move\n", "WITH unused AS (SELECT 1) "])
+def test_sql_text_can_move_the_children_of_a_removed_aggregate(library, prefix):
+    move = "UPDATE books SET shelf_id = 2"
+    with library.command() as work:
+        work.remove(work.get(Shelf, 1))
+        work.session.execute(sa.text(prefix + move))
+
+    assert library.stored(Book.shelf_id) == dict.fromkeys([11, 12, 21], 2)
