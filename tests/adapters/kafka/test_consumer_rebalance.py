@@ -125,11 +125,11 @@ def test_members_of_one_process_handle_concurrently(stage: Stage) -> None:
 
     def meet(event: OrderPaid) -> None:
         by_thread[event.aggregate_id] = threading.current_thread().name
-        if event.total == 900:
+        if event.total == 0:
             together.wait(30)
 
     stage.join("a", meet, consumer_threads=3)
-    rounds = iter(range(900))
+    rounds = itertools.count(1)
 
     def have_a_partition_each() -> bool:
         _share(stage, aggregates, next(rounds))
@@ -137,9 +137,9 @@ def test_members_of_one_process_handle_concurrently(stage: Stage) -> None:
 
     eventually(have_a_partition_each)
 
-    _share(stage, aggregates, 900)
+    _share(stage, aggregates, 0)
 
-    assert all(numbers[-1] == 900 for numbers in stage.recorded.numbers().values())
+    assert all(numbers[-1] == 0 for numbers in stage.recorded.numbers().values())
 
 
 def test_restart_of_a_static_member_moves_no_partitions(
@@ -149,14 +149,14 @@ def test_restart_of_a_static_member_moves_no_partitions(
     with caplog.at_level(logging.INFO):
         leaving = stage.join("a", group_instance_id="a", session_timeout=20 * SECOND)
         stage.join("b", group_instance_id="b", session_timeout=20 * SECOND)
-        rounds = iter(range(100))
+        rounds = itertools.count()
         eventually(lambda: _share(stage, aggregates, next(rounds)) == {"a", "b"})
         of_b = {of for who, of, number in stage.recorded.calls[-3:] if who == "b"}
         leaving.shutdown()
         caplog.clear()
 
         stage.join("a", group_instance_id="a", session_timeout=20 * SECOND)
-        assert _share(stage, aggregates, 900) == {"a", "b"}
+        assert _share(stage, aggregates, next(rounds)) == {"a", "b"}
 
     assert {of for who, of, number in stage.recorded.calls[-3:] if who == "b"} == of_b
     assert sum("was assigned" in each.message for each in caplog.records) == 1
