@@ -29,6 +29,7 @@ class DurableEventManager(EventManagerBase):
 
     Attributes:
         passes_claims: Whether the delivery store may mark outbox rows as sent; see ``OutboxClaim``.
+        local_group: The group of the subscribers, which is the destination of an outbox.
     """
 
     intake: IIntake
@@ -36,6 +37,7 @@ class DurableEventManager(EventManagerBase):
     metrics: IEventMetrics
     longest_call: dt.timedelta
     passes_claims: bool = False
+    local_group: str | None = None
     side_by_side: int = attrs.field(default=1, init=False)
     publishes_runs: bool = attrs.field(default=True, init=False)
     _registry: SubscriberRegistry = attrs.field(factory=SubscriberRegistry, init=False)

@@ -37,8 +37,8 @@ from pragmatic_ddd_app.declarations.dependency_warnings import dependency_warnin
 from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_app.doctor.comparison import StoredWorkComparison
 from pragmatic_ddd_app.doctor.decoding_checks import DecodingCheck
+from pragmatic_ddd_app.doctor.destination_checks import destination_problems
 from pragmatic_ddd_app.doctor.move_check import move_problems
-from pragmatic_ddd_app.doctor.shared_outbox import relays_to_broker, shared_outbox_problems
 from pragmatic_ddd_app.doctor.subscriber_checks import (
     LagResult,
     SubscribersResult,
@@ -116,6 +116,7 @@ class ApplicationChecks:
             "size-limits": self._size_limits,
             "decoding": self._decoding,
             "cdc": self._cdc,
+            "destination": self._destination,
             "subscribers": self._subscribers,
             "deliveries": self._deliveries,
             "timers": self._timers,
@@ -201,6 +202,13 @@ class ApplicationChecks:
             if not one.is_replaced:
                 yield one.problem
         yield from unknown_settings(settings, valid)
+
+    def _destination(self) -> list[Problem]:
+        if not self.wiring.sends or self.roles.isdisjoint({"write", "relay"}):
+            return []
+        durable = self.subscriptions.durable
+        group = None if durable is None else durable.group
+        return self.database.read_if_permitted(destination_problems, self.wiring, group)
 
     def _subscribers(self) -> Iterator[Problem]:
         if self.consumers and offers(self.manager, IDiagnosesConsumer):
@@ -301,8 +309,6 @@ class ApplicationChecks:
                 delivery_checks.delivery_problems, reported=reported, outbox=self.wiring.store.table
             )
             yield from read(find, durable.tables, durable.group)
-            if relays_to_broker(self.wiring, self.roles):
-                yield from read(shared_outbox_problems, self.wiring, durable)
 
     def _timers(self) -> Iterator[Problem]:
         read = self.database.read_if_permitted

@@ -7,7 +7,7 @@ receives its own copy of the events, including those that a former group has alr
 
 import itertools
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 import attrs
 import sqlalchemy as sa
@@ -35,6 +35,7 @@ class GroupCheck:
         group: The application's group.
         declared: Its subscriptions.
         served_elsewhere: The groups that the user has declared to be other services.
+        consumes: Returns whether the application may receive events from a topic.
     """
 
     wiring: Wiring
@@ -42,6 +43,7 @@ class GroupCheck:
     group: str
     declared: Collection[Pair]
     served_elsewhere: Collection[str]
+    consumes: Callable[[str], bool]
 
     def problems(self, connection: sa.Connection) -> list[Problem]:
         """Return the problems. With an error among them, the group must not be registered."""
@@ -60,7 +62,9 @@ class GroupCheck:
             if group != self.group and group not in self.served_elsewhere
         }
         problems = list(self._left_behind(connection, others))
-        if not problems and messaging.has_broker and self.group not in stored:
+        if self.group in stored:  # a group that came later must not lock this one out
+            return [warning(problem.problem, problem.fix) for problem in problems]
+        if not problems and messaging.has_broker:
             problems += self._repeated(connection, others)
         return problems
 
@@ -117,7 +121,10 @@ class GroupCheck:
         for name, status in itertools.product(sorted({name for name, _ in pairs}), FINISHED):
             query = SubscriberSql(self.tables, group, name).select([status], deliveries.c.topic)
             latest = connection.execute(query.order_by(deliveries.c.status_at.desc()).limit(1))
-            if (row := latest.first()) and (row.topic or not may_lack_broker):
+            if (row := latest.first()) is None:
+                continue
+            may_receive = self.consumes(row.topic) if row.topic else not may_lack_broker
+            if may_receive:
                 return True
         return False
 

@@ -86,7 +86,9 @@ class Subscriptions:
         timers = wiring.outbox.timers
         self._index = SubscriptionIndex()
         self._declared = self._index.declared
-        self.durable = None if timers is None else DurableSetup(wiring, timers, self._declared)
+        self.durable: DurableSetup | None = None
+        if timers is not None:
+            self.durable = DurableSetup(wiring, timers, self._declared, self.topics_of)
         host_container = None
         if container is not None and not isinstance(container, punq.Container):
             host_container = HostContainer.of(container)

@@ -81,7 +81,7 @@ class DurableRuntime:
         self._job_origins: JobOrigins | None = None
         if messaging.has_broker:
             self._job_origins = JobOrigins(wiring, group, config.served_elsewhere)
-        self.manager = _storing_manager(wiring, Intake(self.store, self._submit))
+        self.manager = _storing_manager(wiring, Intake(self.store, self._submit), group)
         self._read_models = list(subscriptions.read_models().values())
         self._handlers = DurableHandlers(
             context=subscriptions.context,
@@ -213,7 +213,7 @@ class DurableRuntime:
         return subscribed
 
 
-def _storing_manager(wiring: Wiring, intake: Intake) -> IEventManager:
+def _storing_manager(wiring: Wiring, intake: Intake, group: str) -> IEventManager:
     messaging = wiring.messaging
     manager = messaging.new_event_manager()
     if offers(manager, IStoresMessages):
@@ -222,6 +222,7 @@ def _storing_manager(wiring: Wiring, intake: Intake) -> IEventManager:
         return manager
     return DurableEventManager(
         intake=intake,
+        local_group=group,
         serializer=messaging.serializer,
         metrics=messaging.metrics,
         longest_call=manager.longest_call,

@@ -15,16 +15,16 @@ from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsHealth, IWaitsUntilIdle
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublisher, OutboxRelay
+from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
 from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_app.doctor.destination_checks import ReceiptWatch
 from pragmatic_ddd_app.doctor.mismatch_log import MismatchLog
 from pragmatic_ddd_app.doctor.move_check import check_not_moved
-from pragmatic_ddd_app.doctor.shared_outbox import SharedOutboxWatch, relays_to_broker
 from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.registry.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
-from pragmatic_ddd_app.runtime.broker_switch import BrokerSwitchWatch
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
 from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
@@ -54,7 +54,8 @@ class Runtime:
 
     durable: DurableRuntime | None = None
     timers: TimerLoop | None = None
-    _broker_switch: BrokerSwitchWatch | None = None
+    _receipts: ReceiptWatch | None = None
+    _gate: DestinationGate | None = None
 
     _checks_subscribers = True  # so RelayService does not repeat the warning
 
@@ -88,7 +89,8 @@ class Runtime:
         if (retention := subscriptions.inbox.retention) and subscriptions.inbox_tables(roles):
             table, namespace = subscriptions.context.inbox_table, subscriptions.inbox.namespace
             self.purge = InboxPurge(wiring.limited_store(), table, retention, namespace)
-        self.senders = wiring.notifier.senders = Senders()
+        self.senders = Senders(are_elsewhere=roles.isdisjoint({"write", "relay"}))
+        wiring.notifier.senders = self.senders
         self._started: contextlib.ExitStack | None = None
 
     @functools.cached_property
@@ -116,6 +118,7 @@ class Runtime:
                 check_not_moved(subscriptions, self._transactions)
                 if not subscriptions.declared:  # otherwise, their registration needs the connection
                     self._transactions.close()
+            self._hold_destination(stack)
             uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
             stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
             self._warn_before_registration()
@@ -149,6 +152,8 @@ class Runtime:
             found["consumers"] = self._consumer_health()
         if self.durable is not None and self.durable.consumes:
             found["subscribers"] = self.durable.monitor.check_health()
+        if self._gate is not None and self._gate.refusal is not None:
+            found["destination"] = self._gate.check_health()
         return found
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
@@ -177,6 +182,17 @@ class Runtime:
                     error,
                 )
 
+    def _hold_destination(self, stack: contextlib.ExitStack) -> None:
+        """Refuse the start before it registers anything, if the outbox sends elsewhere."""
+        if self.senders.are_elsewhere:
+            return
+        wiring = self._wiring
+        metrics = wiring.messaging.metrics
+        self._gate = gate_for(wiring.store, self.manager, wiring.relay_config, metrics)
+        if self._gate is not None:
+            stack.enter_context(self._gate.holding(self))
+            self._gate.check()
+
     def _warn_before_registration(self) -> None:
         """Log the problems that this process's own subscriptions and heartbeats would hide."""
         subscriptions = self._subscriptions
@@ -184,8 +200,8 @@ class Runtime:
         warn_of_unmapped_fields(self._wiring.metadata)
         if self._roles:
             self._mismatches.report_at_start()
-        if self._broker_switch is not None:
-            self._broker_switch.check_at_start()
+        if self._receipts is not None:
+            self._receipts.check_at_start()
         if subscriptions.jobs is not None:
             starting = subscriptions.run_by(self._roles, self._excluded)
             subscriptions.jobs.log_warnings(asks_broker=bool(self._roles), starting=starting)
@@ -240,10 +256,9 @@ class Runtime:
             metrics = wiring.messaging.metrics
             checks = [self._mismatches.job]
             if wiring.messaging.has_broker:
-                self._broker_switch = BrokerSwitchWatch(wiring, setup.tables.subscriptions)
-                checks.append(self._broker_switch.job)
-            if relays_to_broker(wiring, roles):
-                checks.append(SharedOutboxWatch(wiring, setup).job)
+                is_relay = "relay" in roles and wiring.sends
+                self._receipts = ReceiptWatch(wiring, setup.tables.subscriptions, is_relay=is_relay)
+                checks.append(self._receipts.job)
             self.timers = TimerLoop(
                 firing,
                 self._transactions,
@@ -347,5 +362,5 @@ class Runtime:
         else:  # a subclass may accept other tables
             for table in tables:
                 store.validate_schema(table)
-        if wiring.sends and not roles.isdisjoint({"write", "relay"}):
+        if wiring.sends and not self.senders.are_elsewhere:
             store.check_may_send()

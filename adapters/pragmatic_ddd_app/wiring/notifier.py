@@ -16,11 +16,16 @@ _misuse = MisuseLog(__name__)
 
 @attrs.define(eq=False)
 class Senders:
-    """What one start has launched, and its process. A forked child has none of the threads."""
+    """What one start has launched, and its process. A forked child has none of the threads.
+
+    Attributes:
+        are_elsewhere: Whether the roles leave all sending to other processes.
+    """
 
     relay: OutboxRelay | None = None
     eager: EagerOutboxPublisher | None = None
     process_id: int = attrs.field(factory=os.getpid)
+    are_elsewhere: bool = False
 
 
 @attrs.define(eq=False)

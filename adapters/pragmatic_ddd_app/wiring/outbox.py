@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import punq
 import sqlalchemy as sa
@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
+from pragmatic_ddd.application.outbox.destination.identity import destination_of
 from pragmatic_ddd.application.outbox.encoding import HeaderSource
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
@@ -40,6 +41,7 @@ from pragmatic_ddd_app.wiring.notifications import allow_notifications
 from pragmatic_ddd_app.wiring.notifier import CommitNotifier
 from pragmatic_ddd_app.wiring.retention import archive_for
 from pragmatic_ddd_app.wiring.sessions import Sessions
+from pragmatic_ddd_app.wiring.writer_check import WriterCheck
 from pragmatic_ddd_punq import register_core_services
 from pragmatic_ddd_sqlalchemy import (
     EventPlaces,
@@ -103,6 +105,7 @@ class Wiring:
         EagerPoolConfig.bind(self.settings)
         self.roles = checked_roles(roles, has_broker=messaging.has_broker)
         self.notifier = CommitNotifier(expects_start=bool(self.roles))
+        self._check_destination_at_first_insert()
         check_type("durable", durable, bool)
         tables = durable_tables(metadata, self.store.table.schema) if durable else None
         self.outbox = SqlAlchemyOutbox(
@@ -134,10 +137,9 @@ class Wiring:
 
     def limited_store(self) -> SqlAlchemyOutboxStore:
         """Return the store with a timeout on each call."""
-        store = with_limits(
+        return with_limits(
             self.store, self._store_limits, self.messaging.metrics, PublishPath.RELAY
         )
-        return cast("SqlAlchemyOutboxStore", store)
 
     def tables(self, roles: Collection[str]) -> list[sa.Table]:
         """Return the tables of the outbox that these roles need."""
@@ -170,6 +172,12 @@ class Wiring:
         container.register(IEventManager, instance=self.traced(manager))
         register_core_services(container)
         return container
+
+    def _check_destination_at_first_insert(self) -> None:
+        if not (self.sends and self.messaging.has_broker):
+            return
+        if (own := destination_of(self.messaging.inspected, self._store_limits)) is not None:
+            self.store.on_first_insert = WriterCheck(own, self.store.table, self.notifier)
 
     def _new_store(self, archive: sa.Table | None, mode: OutboxMode) -> SqlAlchemyOutboxStore:
         reason = self.messaging.broker and cdc.broker_problem(self.messaging.inspected)

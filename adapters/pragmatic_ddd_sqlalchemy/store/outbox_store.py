@@ -10,6 +10,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type, of_type
 from pragmatic_ddd.application.outbox.config import checked_mode
+from pragmatic_ddd.application.outbox.destination.gate import DestinationGates
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.outbox_copy import Copied
@@ -56,6 +57,7 @@ from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, CdcRows
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer
+from pragmatic_ddd_sqlalchemy.store.destination import DestinationRecords
 from pragmatic_ddd_sqlalchemy.store.head_start import HEAD_START_SECONDS, RetryHeadStart
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
@@ -135,6 +137,12 @@ class SqlAlchemyOutboxStore:
         default=False, kw_only=True, alias="_has_head_start", repr=False
     )
     cdc: CdcRows = attrs.field(init=False, repr=False)
+    # Internal. The senders find their gate here, unless no other process can reach the table.
+    destination_gates: DestinationGates | None = attrs.field(default=None, init=False, repr=False)
+    # Internal. Called once, in the first transaction that inserts a row.
+    on_first_insert: Callable[[sa.Connection], None] | None = attrs.field(
+        default=None, init=False, repr=False
+    )
     # Whether the latest look found no unconfirmed rows.
     _is_released: bool = attrs.field(default=False, init=False, repr=False)
     _notifier: Notifier | None = attrs.field(default=None, init=False, repr=False)
@@ -181,6 +189,9 @@ class SqlAlchemyOutboxStore:
             functools.partial(self._inserter.store, reservation=None, mode=self.mode),
             self.largest_record_bytes,
         )
+        if not self.has_single_connection and not is_in_memory(self.engine):
+            records = DestinationRecords(self._store_transactions)
+            self.destination_gates = DestinationGates(records, self.table.fullname)
         if self.notify:
             self._notifier = Notifier(self._store_transactions)
         fork_gate().hold_while_connecting(self.engine)
@@ -209,6 +220,9 @@ class SqlAlchemyOutboxStore:
             return []
         stored = self._inserter.store(connection, messages, reservation, self.mode)
         self._latest_insert = LatestInsert(messages[-1].message_id)
+        if (on_first_insert := self.on_first_insert) is not None:
+            self.on_first_insert = None
+            on_first_insert(connection)
         # Otherwise an eager publisher or a connector sends them.
         if self._notifier is not None and reservation is None and self.mode is not OutboxMode.CDC:
             self._notifier.request_at_checkin(connection)

@@ -16,6 +16,10 @@ class MisuseLayer:
         """Return no setting."""
         del key
 
+    def keys(self) -> list[str]:
+        """Return no key."""
+        return []
+
 
 def scope_of(source: object) -> MisuseLog | None:
     """Return the scope of the source's ``MisuseLayer``, if it has one."""

@@ -16,6 +16,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMode
 
 _ZERO = dt.timedelta()
 _MARGIN = dt.timedelta(seconds=2)
+_MAX_DESTINATION_LENGTH = 300
 _MAX_DURATION = dt.timedelta(hours=1)
 _MIB = 1024 * 1024
 
@@ -42,6 +43,17 @@ def _count(default: int, maximum: int) -> int:
     checks = [of_type(int), validators.ge(1), validators.le(maximum)]
     field: int = attrs.field(default=default, validator=checks)
     return field
+
+
+def _check_destination(_: object, field: "attrs.Attribute[str | None]", name: str | None) -> None:
+    if name is None:
+        return
+    check_type(field.name, name, str)
+    if not name.isprintable() or len(name) > _MAX_DESTINATION_LENGTH:
+        raise ValueError(
+            f"{field.name} must be at most {_MAX_DESTINATION_LENGTH} printable characters, "
+            f"got {safe_repr(name)}"
+        )
 
 
 def checked_mode(mode: OutboxMode | str) -> OutboxMode:
@@ -88,6 +100,10 @@ class OutboxRelayConfig:
             absent, ``Application`` notifies on PostgreSQL while its roles are divided.
         mode: What sends the events. ``Application`` passes it to its store, whose mode counts.
             Unless it is ``relay``, a relay or an eager publisher rejects a store in another mode.
+        destination: A name for the place to which this process sends, instead of the derived one,
+            such as ``rocketmq:orders``. It distinguishes equal topics on two brokers. Added in 0.8.
+        previous_destination: Confirms a move of the outbox from the destination with this name.
+            Added in 0.8.
     """
 
     poll_interval: dt.timedelta = _duration(dt.timedelta(minutes=5))
@@ -114,6 +130,8 @@ class OutboxRelayConfig:
     retention: dt.timedelta = _duration(dt.timedelta(days=7), dt.timedelta(days=36_500))
     notify: bool = attrs.field(default=False, validator=of_type(bool))
     mode: OutboxMode = attrs.field(default=OutboxMode.RELAY, converter=checked_mode)
+    destination: str | None = attrs.field(default=None, validator=_check_destination)
+    previous_destination: str | None = attrs.field(default=None, validator=_check_destination)
 
     @classmethod
     def default_config(cls) -> Self:

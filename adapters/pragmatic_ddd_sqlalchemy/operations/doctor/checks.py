@@ -5,7 +5,7 @@ import datetime as dt
 import functools
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -24,7 +24,7 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
-from pragmatic_ddd.ports import IOutboxStore, OutboxMode, PublishPath
+from pragmatic_ddd.ports import OutboxMode, PublishPath
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import LONG_TRANSACTION, IDatabaseChecks
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import read_only
@@ -60,7 +60,7 @@ Check = Callable[[], Iterable[Problem]]
 CHECKS = (
     *("schema", "grants", "isolation", "long-transactions", "relay", "retries", "dead-letters"),
     *("deliveries", "timers", "aggregates", "settings", "broker", "topics", "size-limits"),
-    *("decoding", "cdc", "subscribers", "consumer-lag"),
+    *("decoding", "cdc", "destination", "subscribers", "consumer-lag"),
 )
 # A deploy must not pass its gate because these could not be completed.
 _ESSENTIAL = ("schema", "decoding")
@@ -245,10 +245,8 @@ class DatabaseChecks:
 
         if self._database.missing_file(self.store.engine):
             raise CheckSkippedError("the SQLite file does not exist")
-        limited: Any = with_limits(
-            cast("IOutboxStore", pool), self._config, NoMetrics(), PublishPath.RELAY
-        )
-        return cast("T", limited.run(interruptibly))
+        limited = with_limits(pool, self._config, NoMetrics(), PublishPath.RELAY)
+        return limited.run(interruptibly)
 
     def _all_tables(self) -> Iterator[sa.Table]:
         yield from dict.fromkeys([self.store.table, *self.tables])

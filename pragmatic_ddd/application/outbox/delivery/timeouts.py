@@ -14,14 +14,16 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import cast
+from typing import TypeVar, cast
 
 import attrs
 
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
-from pragmatic_ddd.ports.outbox import IOutboxStore, StoreCall, current_store_call
+from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
+
+StoreT = TypeVar("StoreT")
 
 _logger = logging.getLogger(__name__)
 
@@ -132,16 +134,16 @@ def watchdog() -> Watchdog:
 
 
 def with_limits(
-    store: IOutboxStore, config: OutboxRelayConfig, metrics: IEventMetrics, path: PublishPath
-) -> IOutboxStore:
+    store: StoreT, config: OutboxRelayConfig, metrics: IEventMetrics, path: PublishPath
+) -> StoreT:
     """Return a proxy that runs every method of the store as a ``StoreCall``."""
     timeout = config.store_timeout or max(config.lease / 4, _MIN_DEFAULT_STORE_TIMEOUT)
-    return cast("IOutboxStore", _LimitedStore(store, config, metrics, path, timeout))
+    return cast("StoreT", _LimitedStore(store, config, metrics, path, timeout))
 
 
 @attrs.frozen(eq=False)
 class _LimitedStore:
-    _store: IOutboxStore
+    _store: object
     _config: OutboxRelayConfig
     _metrics: IEventMetrics
     _path: PublishPath

@@ -49,6 +49,7 @@ from pragmatic_ddd.application.outbox.delivery.sending import (
 )
 from pragmatic_ddd.application.outbox.delivery.slow_sends import MAX_EXTRA_THREADS, log_slow_send
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog, with_limits
+from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
 from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane, Lane
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.application.periodic import Reminder
@@ -118,6 +119,7 @@ class EagerOutboxPublisher:
     wake_relay: Callable[[], None] = attrs.field(default=_no_relay, validator=is_callable())
     monotonic: Callable[[], float] = time.monotonic
     _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
+    _gate: DestinationGate | None = attrs.field(init=False, repr=False)
     _delivery: LaneDelivery = attrs.field(init=False)
     _queue: EagerQueue = attrs.field(init=False)
     _starting: threading.Lock = attrs.field(init=False)
@@ -134,6 +136,7 @@ class EagerOutboxPublisher:
         self.config.check_against(self.publisher.longest_call)
         self.config.check_mode_of(self.store)
         self._limited_store = with_limits(self.store, self.config, self.metrics, PublishPath.EAGER)
+        self._gate = gate_for(self.store, self.publisher, self.config, self.metrics)
         self._delivery = LaneDelivery(
             publisher=self.publisher,
             classifier=ResultClassifier(
@@ -232,6 +235,8 @@ class EagerOutboxPublisher:
                 "has not returned within %s; a relay takes its messages after the grace period",
                 self.publisher.longest_call,
             )
+        if self._gate is not None:
+            self._gate.leave(self)
         return has_ended
 
     def __enter__(self) -> Self:
@@ -297,7 +302,9 @@ class EagerOutboxPublisher:
             _logger.exception("eager publisher could not wake the relay")
 
     def _may_send(self) -> bool:
-        """Ask a store that can tell whether a send could overtake a row of a connector."""
+        """Return false if the outbox has moved, or a send could overtake a row of a connector."""
+        if self._gate is not None and not self._gate.may_send_own_rows():
+            return False
         try:
             if offers(self._limited_store, IGuardedStore):
                 self._limited_store.check_may_send()
@@ -319,6 +326,8 @@ class EagerOutboxPublisher:
             return
         with self._starting:
             if not self._threads:
+                if self._gate is not None:
+                    self._gate.enter(self)
                 self._start("outbox-eager-coordinator", self._coordinator(self._queue).run)
                 call_at_exit(self.shutdown)
             while self._needs_worker():

@@ -33,6 +33,7 @@ from pragmatic_ddd.application.outbox.delivery.failure_classification import (
 )
 from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery, delivery_for
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
+from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
 from pragmatic_ddd.application.outbox.relay.copying import CopyRounds, ICopier
 from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
@@ -53,6 +54,7 @@ _logger = logging.getLogger(__name__)
 
 _ZERO = dt.timedelta()
 _MIN_SLEEP = dt.timedelta(milliseconds=1)
+_REFUSED_SLEEP = dt.timedelta(seconds=1)
 _DRAIN_POLL_SECONDS = 0.005
 
 
@@ -62,7 +64,8 @@ class OutboxRelay:
 
     ``run_once`` runs one round in the calling thread. ``start`` runs rounds in a background
     thread until ``shutdown``; that thread logs errors and keeps running. Unless the store's mode
-    is ``relay``, it sends nothing, and only purges old rows and measures the backlog.
+    is ``relay``, it sends nothing, and only purges old rows and measures the backlog. While
+    the outbox belongs to another destination, it claims nothing and is not ready.
 
     Attributes:
         store: The outbox store.
@@ -86,6 +89,7 @@ class OutboxRelay:
     metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
     monotonic: Callable[[], float] = time.monotonic
     _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
+    _gate: DestinationGate | None = attrs.field(init=False, repr=False)
     _heartbeat: Heartbeat = attrs.field(init=False, repr=False)
     _maintenance: OutboxMaintenance = attrs.field(init=False)
     _pace: "RelayPace" = attrs.field(init=False)
@@ -103,6 +107,7 @@ class OutboxRelay:
 
     def __attrs_post_init__(self) -> None:
         self.config.check_relay(self.store, self.publisher.longest_call)
+        self._gate = gate_for(self.store, self.publisher, self.config, self.metrics)
         self._heartbeat = Heartbeat(self.config, self.health)
         self._limited_store = self._heartbeat.watch_store(
             with_limits(self.store, self.config, self.metrics, PublishPath.RELAY)
@@ -136,11 +141,14 @@ class OutboxRelay:
             metrics=self.metrics,
             health=self.health,
             config=self.config,
-            is_stopping=lambda: self._stopping,
+            is_stopping=self._must_stop_sending,
             after_round=self._after_round,
             wake_up=self._wake_up,
             monotonic=self.monotonic,
         )
+
+    def _must_stop_sending(self) -> bool:
+        return self._stopping or (self._gate is not None and self._gate.refusal is not None)
 
     def _new_delivery(self, threads: ReusedThreads) -> BatchDelivery:
         classifier = ResultClassifier(
@@ -159,6 +167,7 @@ class OutboxRelay:
 
         Raises:
             RuntimeError: The relay is already running, in this thread or another.
+            ConfigurationError: The outbox belongs to another destination.
             OutboxStoreError: The database failed. The next round writes any unwritten results;
                 other claimed rows become available when their lease expires.
             KeyboardInterrupt: Ctrl-C during sending. Confirmed messages have been marked SENT and
@@ -167,6 +176,8 @@ class OutboxRelay:
         if self._is_running or not self._running.acquire(blocking=False):
             raise RuntimeError("this relay is already running")
         try:
+            if self._gate is not None:
+                self._gate.check()
             done = self._rounds.once()
         finally:
             self._running.release()
@@ -209,7 +220,8 @@ class OutboxRelay:
         try:
             self._heartbeat.reset()
             self._is_running = True
-            self._run()
+            with nullcontext() if self._gate is None else self._gate.holding(self):
+                self._run()
         finally:
             self._is_running = False
             self._running.release()
@@ -221,6 +233,8 @@ class OutboxRelay:
         ``config.stall_timeout``. During a broker or database outage it is live, but not ready.
         """
         if self._is_running:
+            if self._gate is not None and self._gate.refusal is not None:
+                return self._gate.check_health()
             return self._heartbeat.check()
         if self._thread is not None and self._thread.is_alive():
             return ComponentHealth.not_ready("stopping" if self._stopping else "starting")
@@ -334,6 +348,10 @@ class OutboxRelay:
 
     def _round(self, *, follows_error: bool) -> dt.timedelta:
         """Run one round, and return the delay until the next."""
+        if self._gate is not None and not self._gate.may_claim():
+            self._rounds.end()
+            self._drained_at = time.monotonic()
+            return _REFUSED_SLEEP
         copies = self._copies
         if copies is None or not copies.is_available():
             return self._claim_round(may_prefetch=True)

@@ -21,7 +21,7 @@ _STATES = {
 _EVENTS = "SELECT aggregate_id, event_type, payload FROM outbox_message"
 # A timeout is the only delivery without a topic, and is created when its timer fires.
 _FIRED = "SELECT aggregate_id, created_at FROM durable_delivery WHERE topic = ''"
-_LEFTOVERS = """SELECT (SELECT count(*) FROM durable_timer)
+_LEFTOVERS = """SELECT (SELECT count(*) FROM durable_timer WHERE outbox <> '(destination)')
     + (SELECT count(*) FROM durable_saga WHERE status <> 'COMPLETED')
     + (SELECT count(*) FROM durable_delivery WHERE status <> 'DONE')
     + (SELECT count(*) FROM outbox_message WHERE status <> 'SENT')"""

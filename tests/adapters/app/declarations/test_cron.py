@@ -7,7 +7,7 @@ import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
 from tests.adapters.app.declarations.test_recurring import run, step
-from tests.adapters.sqlalchemy.durable.service import rows
+from tests.adapters.sqlalchemy.durable.service import timer_rows
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from tests.adapters.sqlalchemy.durable.service import rows
 def test_the_stored_expression_suits_a_released_relay(app, database, expression, stored, caplog):
     run(app, expression, "01-01 00:00")
 
-    assert rows(database, "SELECT cron FROM durable_timer") == [(stored,)]
+    assert timer_rows(database, "cron") == [(stored,)]
     assert next(cronsim.CronSim(stored, dt.datetime.now(dt.UTC)))
     assert "exceeds" not in caplog.text
 

@@ -23,6 +23,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     plain_app,
     rows,
     states,
+    timer_rows,
 )
 from tests.broker_suites.durable_brokers import Service
 from tests.support.waiting import eventually
@@ -73,7 +74,7 @@ def statuses(engine):
 def fire(app):
     """Fire the only schedule as an operator does, and wait for the tick's delivery."""
     count = len(statuses(app.engine))
-    ((timer_id,),) = rows(app.engine, "SELECT message_id FROM durable_timer")
+    ((timer_id,),) = timer_rows(app.engine, "message_id")
     app.timers.fire([timer_id])
     eventually(lambda: len(statuses(app.engine)) > count)
 

@@ -14,7 +14,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     an_app,
     on_every_database,
     plain_app,
-    rows,
+    timer_rows,
 )
 from tests.adapters.sqlalchemy.durable.workflow import Moved, fire, outbox_events
 from tests.support.waiting import eventually
@@ -92,7 +92,7 @@ def test_an_event_that_is_renamed_with_an_alias_keeps_its_timer(app, database):
     checked.recurring("report", "0 3 * * *", event=Renamed)
     assert [one for one in checked.diagnose() if one.check == "decoding"] == []
     assert run(newer, "0 3 * * *", "01-01 02:00", event=Renamed) == ["renamed"]
-    assert rows(database, "SELECT event_type FROM durable_timer") == [("durable.renamed",)]
+    assert timer_rows(database, "event_type") == [("durable.renamed",)]
 
 
 def test_a_failing_function_keeps_its_tick(app, database):
@@ -106,7 +106,7 @@ def test_a_failing_function_keeps_its_tick(app, database):
     times = "01-01 00:00", "01-01 02:00", "01-01 02:05"
     found = run(app, "0 3 * * *", *times, event=event)
     assert found == ["01 03:00+0100"]
-    assert rows(database, "SELECT last_error FROM durable_timer") == [(None,)]
+    assert timer_rows(database, "last_error") == [(None,)]
 
 
 @pytest.mark.parametrize(

@@ -168,7 +168,7 @@ def test_some_shared_subscriptions_cause_one_warning(shop, database, caplog):
     for label in ("first", "second"):
         commit(shop.release(shop.new, roles=[]), label)
 
-    [warning] = warnings_in(caplog)
+    [warning] = warnings_in(caplog, "is new")
     assert "has already handled with the same subscribers (payments)" in warning
     assert groups(database) == {shop.old, shop.new}
 
@@ -190,6 +190,17 @@ def test_a_second_service_starts_quietly(shop, database, caplog, second_service)
 
     assert groups(database) == {shop.old, shop.new}
     assert warnings_in(caplog) == []
+
+
+@on_redis
+def test_a_new_group_on_its_own_topic_is_not_a_rename(shop):
+    with shop.release(shop.old) as first:
+        shop.run(first, "first")
+
+    with shop.release(shop.new, topic=f"{shop.topic}-own") as second:
+        shop.run(second, "second")
+
+    assert shop.handled == ["first", "second"]
 
 
 def test_a_group_without_finished_work_has_nothing_to_repeat(shop, database):
@@ -288,13 +299,19 @@ def test_an_expected_job_causes_no_warning(shop, staging, caplog, settings):
     assert warnings_in(caplog) == []
 
 
+def of_an_old_release(app):
+    """Releases before 0.8.0 ignore the destination of the outbox."""
+    app.store.destination_gates = None
+    return app
+
+
 def wait_until_sent(app):
     eventually(lambda: not (backlog := app.store.backlog()).pending + backlog.processing)
 
 
 @on_both_brokers
 def test_a_process_without_a_broker_is_reported_when_it_sends(shop, caplog):
-    with shop.without_broker(shop.old) as old:
+    with of_an_old_release(shop.without_broker(shop.old)) as old:
         shop.run(old, "before the deploy")
         with with_topics(shop.release(shop.old, roles=["write"])):
             assert warnings_in(caplog, "without a broker") == []
@@ -310,7 +327,7 @@ def test_a_start_reports_that_an_event_on_the_broker_was_overtaken(shop, databas
     with shop.release(shop.old, roles=["write"]) as web:
         commit(web, "on the broker")
         wait_until_sent(web)
-    with shop.without_broker(shop.old) as old:
+    with of_an_old_release(shop.without_broker(shop.old)) as old:
         shop.run(old, "direct")
     caplog.clear()
 
@@ -331,6 +348,6 @@ def test_a_broker_can_be_added_right_after_the_old_processes_have_stopped(shop, 
         shop.run(old, "direct")
     with shop.release(shop.old) as new:
         shop.run(new, "through the broker")
-        new._lifecycle.runtime._broker_switch.job.work()
+        new._lifecycle.runtime._receipts.job.work()
 
     assert warnings_in(caplog) == []

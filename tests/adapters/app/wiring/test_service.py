@@ -4,7 +4,6 @@ import asyncio
 import datetime as dt
 import inspect
 import logging
-import threading
 import typing
 import uuid
 
@@ -17,7 +16,6 @@ from pragmatic_ddd.application.diagnosis import Severity
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_app.catalogue.model import catalogue_of
-from pragmatic_ddd_app.doctor import shared_outbox
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_app.service_options import ServiceOptions
 from pragmatic_ddd_pytest import OutboxTester
@@ -35,7 +33,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
 )
 from tests.support.servers import redis_url
-from tests.support.warning_codes import warning_codes
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}
 _SLOW_SERVERS = [
@@ -229,64 +226,6 @@ def test_a_second_service_needs_its_own_outbox_table(new_service, new_engine, da
 
     assert notes(database) == ["billing", "waiting", "shop"]
     assert warnings_in(caplog) == []
-
-
-@on_sqlite_and_slowly_on_servers
-@pytest.mark.service("redis")
-def test_doctor_warns_of_another_topic_before_the_second_service_starts(new_service, database):
-    topic = f"service-{uuid.uuid4().hex}"
-    shop = new_service(broker=redis_url(), topic=topic)
-    run(shop, "handled")
-
-    def problems(**options):
-        billing = new_service("billing", broker=redis_url(), routers=[], **options)
-        results = {result.check: result for result in billing.run_checks(skip=["broker"])}
-        return [finding.problem for finding in results["deliveries"].findings]
-
-    assert problems(topic=topic) == []
-    assert problems(settings={"event.topic.billing.paid": topic}) == []  # no default topic
-    (problem,) = problems(topic=f"{topic}-billing")
-    assert f"sends such rows to {topic}-billing" in problem
-
-    change(database, shop.store.table, created_at=dt.datetime.now(dt.UTC) - 2 * HOUR)
-    assert problems(topic=f"{topic}-renamed") == []
-
-
-@on_sqlite_and_slowly_on_servers
-@pytest.mark.service("redis")
-def test_a_relay_warns_of_another_topic_in_its_outbox(new_service, database, caplog, monkeypatch):
-    topic = f"service-{uuid.uuid4().hex}"
-    shop = new_service(broker=redis_url(), topic=topic)
-    run(shop, "handled")
-    checks = threading.Semaphore(0)
-    check = shared_outbox.SharedOutboxWatch._check
-
-    def counted_check(watch):
-        delay = check(watch)
-        checks.release()
-        return delay
-
-    monkeypatch.setattr(shared_outbox.SharedOutboxWatch, "_check", counted_check)
-    monkeypatch.setattr(shared_outbox, "_INTERVAL", dt.timedelta(milliseconds=10))
-
-    def run_billing(topic):
-        caplog.clear()
-        while checks.acquire(blocking=False):
-            pass
-        with new_service("billing", broker=redis_url(), topic=topic, roles="relay", routers=[]):
-            assert all(checks.acquire(timeout=PATIENCE.total_seconds()) for _ in range(3))
-        return warning_codes(caplog)
-
-    now = dt.datetime.now(dt.UTC)
-    change(database, shop.store.table, created_at=now + dt.timedelta(minutes=4))  # during a deploy
-    assert run_billing(f"{topic}-renamed") == []
-
-    change(database, shop.store.table, created_at=now + HOUR)
-    assert run_billing(topic) == []
-    assert run_billing(f"{topic}-billing") == ["shared-outbox"]
-
-    change(database, shop.store.table, message_id=shop.store.table.c.id)  # from another outbox
-    assert run_billing(f"{topic}-billing") == []
 
 
 def test_a_group_that_is_served_elsewhere_is_accepted(new_service):

@@ -75,6 +75,10 @@ def rows(engine, statement):
         return [tuple(row) for row in connection.execute(sa.text(statement))]
 
 
+def timer_rows(engine, columns):
+    return rows(engine, f"SELECT {columns} FROM durable_timer WHERE outbox <> '(destination)'")
+
+
 def notes(engine, aggregate=""):
     found = rows(engine, "SELECT label FROM notes ORDER BY id")
     return [label for (label,) in found if label.startswith(aggregate)]

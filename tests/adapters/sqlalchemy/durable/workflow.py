@@ -18,6 +18,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     an_app,
     change,
     rows,
+    timer_rows,
 )
 
 
@@ -108,7 +109,7 @@ def logs(engine):
 
 
 def timer_names(engine):
-    return sorted(name for (name,) in rows(engine, "SELECT name FROM durable_timer"))
+    return sorted(name for (name,) in timer_rows(engine, "name"))
 
 
 def make_due(engine):

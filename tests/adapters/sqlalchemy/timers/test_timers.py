@@ -30,6 +30,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_servers,
     plain_app,
     rows,
+    timer_rows,
 )
 from tests.adapters.sqlalchemy.durable.workflow import (
     Parcel,
@@ -192,7 +193,7 @@ def test_an_unreadable_timer_is_kept_and_blocks_no_other(app, database, caplog):
     add(app, "a", "b", "c")
     change(database, TABLES.timers, TABLES.timers.c.name == "b", payload="{}")
     assert fired(app) == ["a", "c"]
-    ((error,),) = rows(database, "SELECT last_error FROM durable_timer")
+    ((error,),) = timer_rows(database, "last_error")
     assert "EventDeserializationError" in error
     assert "timer 'b' of durable.parcel '1' cannot fire" in caplog.text
 

@@ -1,0 +1,179 @@
+"""Compares an application's destination with that of its outbox, and with the latest receipts.
+
+The destination rule cannot stop a process of a release before 0.8.0, or one with topics for single
+events. Their receipts still show that they have sent rows elsewhere.
+"""
+
+import datetime as dt
+import logging
+import math
+import time
+from collections.abc import Iterable, Iterator
+
+import sqlalchemy as sa
+
+from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.diagnosis import Problem, warning
+from pragmatic_ddd.application.outbox.destination.identity import Destination, destination_of
+from pragmatic_ddd.application.outbox.destination.rule import decide, inherits, state_without_table
+from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
+from pragmatic_ddd.application.periodic import Job
+from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
+from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
+from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
+from pragmatic_ddd_sqlalchemy.store.receipts import GROUP, Send, read_sends
+
+_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
+
+_SAMPLED_ROWS = 1000  # another service may have a small share of the traffic
+_MIN_DELAY = dt.timedelta(seconds=1)
+_MAX_DELAY = dt.timedelta(minutes=1)
+_DEPLOY_TIME = dt.timedelta(minutes=5)
+# A single check cannot wait for new rows, so it attributes older ones to a renamed topic.
+_MAX_SEND_AGE = dt.timedelta(hours=1)
+
+
+def destination_problems(
+    wiring: Wiring, group: str | None, connection: sa.Connection
+) -> Iterator[Problem]:
+    """Yield what a start would meet, for an application with this durable group."""
+    outbox = wiring.store.table
+    messaging = wiring.messaging
+    local_group = None if messaging.has_broker else group
+    own = destination_of(messaging.inspected, wiring.relay_config, local_group)
+    now = database_time(connection, outbox)
+    since = now - _MAX_SEND_AGE
+    if own is not None:
+        state = DestinationRow(outbox).read_for_decision(connection, own, started_at=math.inf)
+        if not state.can_store:
+            state = state_without_table(own, state, state, was_admitted=False)
+        record = state.record
+        if record is not None and record.present != own.name:
+            if own.previous != record.present:
+                yield _change_problem(own, record, state, outbox.fullname)
+            return
+        if record is not None and record.retired is not None:  # earlier sends were intended
+            since = max(since, dt.datetime.fromtimestamp(record.since, dt.UTC))
+    sends = read_sends(connection, outbox, until=now, limit=_SAMPLED_ROWS)
+    for send, problem in _sent_elsewhere(wiring, sends):
+        if send.sent_at > since:
+            yield problem
+
+
+def _change_problem(
+    own: Destination, record: DestinationRecord, state: OutboxState, table: str
+) -> Problem:
+    refusal = decide(own, state)
+    # The deploy of a first broker runs doctor before it stops the old release.
+    if refusal is not None and not inherits(own, record.present, state):
+        return refusal.as_problem(table, own)
+    return warning(
+        f"table {table} sends to {record.present}, but this application sends to {own.name}",
+        "if you intend that change, stop the old senders before you start it. Otherwise, correct "
+        "its broker and topic, or give it its own outbox table with store=",
+    )
+
+
+class ReceiptWatch:
+    """Warns a process with a broker that another process keeps sending rows elsewhere.
+
+    Attributes:
+        job: Repeats the check once a minute, and sooner just after a service's first broker.
+    """
+
+    def __init__(self, wiring: Wiring, subscriptions: sa.Table, *, is_relay: bool) -> None:
+        self._subscriptions = subscriptions
+        self._wiring = wiring
+        self._is_relay = is_relay
+        self._misuse = _misuse.scoped()
+        self._created = time.monotonic()
+        self._has_direct_sends = False
+        # These are database times.
+        self._broker_since: dt.datetime | None = None
+        self._noticed_at: dict[str | None, dt.datetime] = {}  # by topic
+        self.job = Job(self._check, self._report_error)
+
+    def check_at_start(self) -> None:
+        """Call it before the subscribers are registered, which counts as a heartbeat."""
+        self.job.run_if_due()
+        self.job.first_delay = self._delay()
+
+    def _check(self) -> dt.timedelta:
+        self._wiring.limited_store().inspect(self._compare)
+        return self._delay()
+
+    def _compare(self, connection: sa.Connection) -> None:
+        outbox = self._wiring.store.table
+        now = database_time(connection, outbox)
+        sends = read_sends(connection, outbox, until=now, limit=_SAMPLED_ROWS)
+        if self._broker_since is None:
+            self._broker_since = self._first_use_of_broker(connection, sends, now)
+        self._warn_of_direct_sends(sends, self._broker_since)
+        if not self._is_relay:
+            return
+        for send, problem in _sent_elsewhere(self._wiring, sends):
+            # A renamed topic gets no more rows once its deploy has ended.
+            if send.sent_at > self._noticed_at.setdefault(send.topic, now) + _DEPLOY_TIME:
+                self._misuse.once("shared-outbox", outbox.name).warn("%s", problem)
+
+    def _first_use_of_broker(
+        self, connection: sa.Connection, sends: list[Send], now: dt.datetime
+    ) -> dt.datetime:
+        """Look back only if a process without a broker may be running."""
+        # An earlier use of the broker belongs to a deploy that was rolled back.
+        recent = [send for send in sends if send.topic and now - send.sent_at < _DEPLOY_TIME]
+        if not recent or all(send.kind != GROUP for send in sends):
+            return now
+        served_at = connection.scalar(sa.select(sa.func.max(self._subscriptions.c.served_at)))
+        is_served = served_at is not None and now - utc(served_at) < SERVED_WITHIN
+        return recent[-1].sent_at if is_served else now
+
+    def _warn_of_direct_sends(self, sends: list[Send], broker_since: dt.datetime) -> None:
+        direct = [send.sent_at for send in sends if send.kind == GROUP]
+        self._has_direct_sends = bool(direct)
+        if direct and max(direct) > broker_since:
+            self._misuse.once("mixed-releases").warn(
+                "a process without a broker is still sending events from %s. It passes them "
+                "directly to the subscribers, so they can overtake events on the broker and run "
+                "out of order: stop the processes of the release without a broker that run "
+                "subscribers",
+                self._wiring.store.table.fullname,
+            )
+
+    def _delay(self) -> dt.timedelta:
+        if not self._has_direct_sends:
+            return _MAX_DELAY
+        uptime = dt.timedelta(seconds=time.monotonic() - self._created)
+        return min(max(_MIN_DELAY, uptime / 10), _MAX_DELAY)
+
+    def _report_error(self, error: BaseException) -> dt.timedelta:
+        # The other parts of the process report an outage, and a consumer may lack the grants.
+        _logger.debug("could not read the latest receipts: %r", error)
+        return self._delay()
+
+
+def _sent_elsewhere(wiring: Wiring, sends: Iterable[Send]) -> Iterator[tuple[Send, Problem]]:
+    """Yield the latest send to each topic that this application would not have chosen."""
+    reported = set()
+    for send in sends:
+        if send.topic is None or send.topic in reported:
+            continue
+        try:
+            targets = wiring.messaging.topics([(send.event_type, None)])
+        except PragmaticError:  # a relay that has no topic for the row cannot misroute it
+            continue
+        if targets and send.topic not in targets:
+            reported.add(send.topic)
+            problem = warning(
+                f"another process has sent {send.event_type} from table "
+                f"{wiring.store.table.fullname} to topic {send.topic}, but this one sends such "
+                f"rows to {targets[0]}, so subscribers can miss them",
+                "give both the same topic, and then recover the missed events with "
+                "`pragmatic-ddd resend`. A service that has not run yet can have its own outbox "
+                "table instead, with store=",
+            )
+            yield send, problem

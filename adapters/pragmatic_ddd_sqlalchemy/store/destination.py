@@ -1,0 +1,229 @@
+"""Stores the destination of an outbox in a row of the timers table that never fires.
+
+An optional table would protect no existing program. Until the row exists, and always without the
+timers table, the receipts of the latest sent rows take its place.
+"""
+
+import datetime as dt
+import functools
+import json
+import time
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.outbox.destination.gate import RecordChange
+from pragmatic_ddd.application.outbox.destination.identity import GROUP_PREFIX, Destination
+from pragmatic_ddd.application.outbox.destination.rule import PROVISIONAL_SECONDS
+from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
+from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key, standalone_tables
+from pragmatic_ddd_sqlalchemy.errors import is_permission_error, is_unique_violation
+from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
+from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_time
+from pragmatic_ddd_sqlalchemy.store.receipts import GROUP, Send, read_sends
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
+
+_MARKER = "(destination)"  # A stored format: see ADR 0040.
+_PAYLOAD = "SELECT payload FROM {table} WHERE owner_key = :owner_key AND name = :name"
+
+
+class DestinationRow:
+    """Reads and writes the record of one outbox, in the caller's transaction."""
+
+    def __init__(self, outbox: sa.Table) -> None:
+        self._outbox = outbox
+        self._tables = standalone_tables(outbox.schema)
+        self._key = {"owner_key": hashed_key(_MARKER, outbox.name), "name": _MARKER}
+        self._select = TableSql(self._tables.timers, f"SELECT {{now}}, ({_PAYLOAD})")
+        self._lock = TableSql(self._tables.timers, f"{_PAYLOAD} {{for_update}}")
+        self._can_store: bool | None = None
+
+    def read(self, connection: sa.Connection, own: Destination | None = None) -> OutboxState:
+        """Return the stored record, or else what the receipts show."""
+        if self._can_store is None:
+            self._can_store = if_readable(self._tables.timers, connection) is not None
+        if not self._can_store:
+            return self._from_receipts(connection, own, database_time(connection, self._outbox))
+        state = self.read_stored(connection)
+        return state if state.is_stored else self._from_receipts(connection, own, _time(state.now))
+
+    def read_stored(self, connection: sa.Connection) -> OutboxState:
+        """Return the stored record, in one statement. The table must exist."""
+        now, payload = self._select.on(connection).execute(connection, self._key).one()
+        record = _decode(payload)
+        return OutboxState(now=utc(now).timestamp(), record=record, is_stored=record is not None)
+
+    def read_for_decision(
+        self, connection: sa.Connection, own: Destination, started_at: float
+    ) -> OutboxState:
+        """Like ``read``, with the facts about a sender that started at this monotonic time."""
+        state = self.read(connection, own)
+        record = state.record
+        if record is None:
+            return state
+        # It is stored with the next write, because the receipts are purged eventually.
+        if not record.has_sent and self._has_sent(connection, record, state.now):
+            state = attrs.evolve(state, record=attrs.evolve(record, has_sent=True))
+        if record.admitted_at.keys() == {own.name} or (
+            state.is_stored and record.present == own.name
+        ):
+            return state
+        return attrs.evolve(
+            state,
+            has_older_rows=self._has_older_rows(connection, started_at),
+            groups=self.groups(connection),
+        )
+
+    def update(
+        self, connection: sa.Connection, own: Destination, started_at: float, change: RecordChange
+    ) -> OutboxState:
+        """Lock the row, change it, and return the state before that."""
+        exists = self._lock.on(connection).execute(connection, self._key).first() is not None
+        state = self.read_for_decision(connection, own, started_at)
+        record = change(state)
+        if record is None:
+            return state
+        timers = self._tables.timers
+        payload = json.dumps(attrs.asdict(record))
+        if exists:
+            connection.execute(sa.update(timers).filter_by(**self._key).values(payload=payload))
+            return state
+        unused = ("outbox", "message_id", "event_type", "aggregate_type", "aggregate_id")
+        insert = sa.insert(timers).values(
+            **self._key,
+            **dict.fromkeys(unused, _MARKER),
+            kind=TimerKind.EVENT.value,
+            payload=payload,
+            created_at=_time(state.now),
+            due_at=_time(state.now),
+        )
+        connection.execute(insert)
+        return state
+
+    def groups(self, connection: sa.Connection) -> list[str]:
+        """Return the groups that have durable subscribers."""
+        subscriptions = if_readable(self._tables.subscriptions, connection)
+        if subscriptions is None:
+            return []
+        return sorted(connection.scalars(sa.select(subscriptions.c.consumer_group).distinct()))
+
+    def _from_receipts(
+        self, connection: sa.Connection, own: Destination | None, now: dt.datetime
+    ) -> OutboxState:
+        state = OutboxState(
+            now=now.timestamp(), record=None, is_stored=False, can_store=bool(self._can_store)
+        )
+        if own is not None and own.derived_name is None:  # it would not recognize its own receipts
+            return state
+        latest = read_sends(connection, self._outbox, until=now)
+        if not latest:
+            return state
+        # A stray process may have sent all of those, and must not lock the earlier sender out.
+        before = latest[0].sent_at - dt.timedelta(seconds=PROVISIONAL_SECONDS)
+        earlier = read_sends(connection, self._outbox, until=before)
+        earlier = earlier or read_sends(connection, self._outbox, until=now, is_oldest_first=True)
+        sends = sorted([*earlier, *latest], key=lambda send: send.sent_at)
+        has_group = any(send.kind == GROUP for send in sends)
+        group = self._likely_group(connection, own) if has_group else ""
+        admitted_at: dict[str, float] = {}
+        last_sent_at: dict[str, float] = {}
+        for send in sends:
+            name = _name_of(send, group, own)
+            admitted_at.setdefault(name, send.sent_at.timestamp())
+            last_sent_at[name] = send.sent_at.timestamp()
+        record = DestinationRecord(
+            present=_name_of(latest[0], group, own),
+            since=state.now,
+            admitted_at=admitted_at,
+            has_sent=True,
+        )
+        return attrs.evolve(state, record=record, last_sent_at=last_sent_at)
+
+    def _likely_group(self, connection: sa.Connection, own: Destination | None) -> str:
+        """A receipt does not name its group, so a registered sender takes it for its own."""
+        groups = self.groups(connection)
+        if own is not None and own.group is not None and (own.group in groups or not groups):
+            return own.group
+        return groups[0] if groups and self._outbox.name not in groups else self._outbox.name
+
+    def _has_sent(self, connection: sa.Connection, record: DestinationRecord, now: float) -> bool:
+        columns = self._outbox.c
+        query = sa.select(columns.sent_at).where(
+            columns.sent_at.between(_time(record.admitted_at[record.present]), _time(now)),
+            columns.status == OutboxStatus.SENT.value,
+        )
+        return connection.execute(query.order_by(columns.sent_at).limit(1)).first() is not None
+
+    def _has_older_rows(self, connection: sa.Connection, started_at: float) -> bool:
+        statement = outbox_dialect(self._outbox, connection.dialect).statements.backlog
+        oldest_age = statement.execute(connection).one().oldest_age
+        return oldest_age is not None and float(oldest_age) >= time.monotonic() - started_at
+
+
+class DestinationRecords:
+    """Implements ``IDestinationRecords`` on the connections of a store."""
+
+    def __init__(self, transactions: StoreTransactions) -> None:
+        self._transactions = transactions
+        self._can_store = False
+
+    @functools.cached_property
+    def _row(self) -> DestinationRow:
+        return DestinationRow(self._transactions.table)
+
+    def read_destination(self, own: Destination, started_at: float) -> OutboxState:
+        if self._can_store:  # the usual check takes one statement
+            state = self._transactions.read_latest(self._row.read_stored)
+            if state.record is not None and state.record.present == own.name:
+                return state
+        try:
+            state = self._transactions.read(
+                lambda connection: self._row.read_for_decision(connection, own, started_at)
+            )
+        except OutboxStoreError as error:
+            if not is_permission_error(error):
+                raise
+            # Grants by column can allow sending, but not reading the receipts.
+            return OutboxState(now=0.0, record=None, is_stored=False, can_store=False)
+        self._can_store = state.can_store
+        return state
+
+    def update_destination(
+        self, own: Destination, started_at: float, change: RecordChange
+    ) -> OutboxState:
+        update = functools.partial(self._row.update, own=own, started_at=started_at, change=change)
+        try:
+            return self._transactions.write(update)
+        except OutboxStoreError as error:
+            if not is_unique_violation(error.__cause__):
+                raise
+        return self._transactions.write(update)  # another process has just inserted the row
+
+
+def _name_of(send: Send, group: str, own: Destination | None) -> str:
+    if send.topic is not None:
+        name = f"{send.kind}:{send.topic}"
+    else:
+        name = GROUP_PREFIX + group if send.kind == GROUP else send.kind
+    return own.name if own is not None and name == own.derived_name else name
+
+
+def _decode(payload: str | None) -> DestinationRecord | None:
+    """A later release may add fields. A damaged record is replaced, like a missing one."""
+    try:
+        fields = json.loads(payload or "")
+        record = DestinationRecord(
+            **{name: fields[name] for name in attrs.fields_dict(DestinationRecord)}
+        )
+    except (ValueError, KeyError, TypeError):
+        return None
+    return record if record.present in record.admitted_at else None
+
+
+def _time(unix_time: float) -> dt.datetime:
+    return dt.datetime.fromtimestamp(unix_time, dt.UTC)

@@ -1,0 +1,325 @@
+"""Applies the destination rule to the senders of one process, and holds their lease.
+
+Senders only consult the latest decision. One thread repeats it, so a send costs no statement.
+"""
+
+import contextlib
+import datetime as dt
+import logging
+import math
+import os
+import threading
+import time
+import weakref
+from abc import abstractmethod
+from collections.abc import Callable, Iterator
+from typing import Protocol
+
+import attrs
+
+from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.deferral import DeferredError, deferrable
+from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.outbox.config import OutboxRelayConfig, mode_of
+from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
+from pragmatic_ddd.application.outbox.destination import rule
+from pragmatic_ddd.application.outbox.destination.identity import Destination, destination_of
+from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
+from pragmatic_ddd.application.periodic import Job, PeriodicRunner
+from pragmatic_ddd.application.permanent_failures import failure_level
+from pragmatic_ddd.application.process import reset_in_child
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
+from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
+from pragmatic_ddd.ports.outbox_message import OutboxMode
+
+_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
+
+# An outage must not hold up a shutdown. The lease then expires.
+_RELEASE_TIMEOUT = dt.timedelta(seconds=3)
+
+# Returns the record to store, or None to leave it unchanged.
+RecordChange = Callable[[OutboxState], DestinationRecord | None]
+
+
+class IDestinationRecords(Protocol):
+    """Stores the record of one outbox. Each method can raise ``OutboxStoreError``."""
+
+    @abstractmethod
+    def read_destination(self, own: Destination, started_at: float) -> OutboxState:
+        """Return the state for a sender that started at this monotonic time. It takes no lock."""
+
+    @abstractmethod
+    def update_destination(
+        self, own: Destination, started_at: float, change: RecordChange
+    ) -> OutboxState:
+        """Lock the record and change it. Return the state that ``change`` was given."""
+
+
+@attrs.define(eq=False)
+class DestinationGates:
+    """The gates of one store, which it offers as ``destination_gates``.
+
+    Attributes:
+        records: The outbox's record.
+        table: The outbox's name, for messages.
+        opened_at: Rows from after this monotonic time count as this process's own, because a
+            program may commit before it starts a relay.
+        by_destination: Senders with the same destination share a gate, and so a lease.
+    """
+
+    records: IDestinationRecords
+    table: str
+    opened_at: float = attrs.field(init=False)
+    by_destination: dict[Destination, "DestinationGate"] = attrs.field(factory=dict, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.opened_at = time.monotonic()
+
+
+class DestinationGate:
+    """Tells the senders of one destination what they may send. Thread-safe.
+
+    Attributes:
+        refusal: The result of the latest check.
+    """
+
+    def __init__(
+        self, own: Destination, records: IDestinationRecords, table: str, started_at: float
+    ) -> None:
+        self._own = own
+        self._records = records
+        self._table = table
+        self._started_at = started_at
+        self._reset()
+        reset_in_child(self._reset)
+
+    def _reset(self) -> None:
+        # Reentrant, because a signal handler may shut a sender down.
+        self._lock = threading.RLock()
+        self._senders: weakref.WeakSet[object] = weakref.WeakSet()
+        self._renewal: PeriodicRunner | None = None
+        self._lease_id = os.urandom(6).hex()
+        self._forget_decision()
+
+    def _forget_decision(self) -> None:
+        self.refusal: rule.Refusal | None = None
+        self._first_state: OutboxState | None = None
+        self._was_admitted = False
+        self._is_retired = False
+        self._is_logged = False
+        self._valid_until = -math.inf
+
+    @contextlib.contextmanager
+    def holding(self, sender: object) -> Iterator[None]:
+        """Call ``enter`` and ``leave`` around a block."""
+        self.enter(sender)
+        try:
+            yield
+        finally:
+            self.leave(sender)
+
+    def enter(self, sender: object) -> None:
+        """Hold a lease for a running sender, from the next check on. Idempotent."""
+        if not self._senders:
+            self._valid_until = -math.inf
+        self._senders.add(sender)
+
+    def leave(self, sender: object) -> None:
+        """Undo ``enter``. The last sender releases the lease. Never raises."""
+        if sender not in self._senders:
+            return
+        self._senders.discard(sender)
+        if self._senders:
+            return
+        renewal = self._renewal
+        self._renewal = None
+        if renewal is not None:
+            renewal.shutdown(_RELEASE_TIMEOUT)
+        self._started_at = time.monotonic()
+        self._forget_decision()
+
+    def check(self) -> None:
+        """Raise ``ConfigurationError`` unless this process may send the rows of other processes.
+
+        Raises:
+            OutboxStoreError: The database failed before the first decision.
+        """
+        self._refresh_if_due()
+        if (refusal := self.refusal) is not None:
+            raise ConfigurationError([str(refusal.as_problem(self._table, self._own))])
+
+    def may_claim(self) -> bool:
+        """Like ``check``, but log the refusal once instead of raising it."""
+        self._refresh_if_due()
+        self._log_refusal()
+        return self.refusal is None
+
+    def may_send_own_rows(self) -> bool:
+        """Return whether it may send its own commits, which only a confirmed move forbids."""
+        try:
+            self.may_claim()
+        except Exception as error:  # noqa: BLE001  # must not stop a worker
+            _logger.debug("could not check the destination: %r", error)
+        return self.refusal is None or not self._is_retired
+
+    def check_health(self) -> ComponentHealth:
+        """Return the latest decision, without blocking."""
+        if (refusal := self.refusal) is None:
+            return ComponentHealth.ready()
+        return ComponentHealth.not_ready(
+            f"the outbox sends to {refusal.present}, {refusal.reason.value}, "
+            f"and not to {self._own.name}"
+        )
+
+    def _refresh_if_due(self) -> None:
+        if time.monotonic() < self._valid_until:
+            return
+        with self._lock:
+            if time.monotonic() >= self._valid_until:
+                self._refresh()
+
+    def _refresh(self) -> None:
+        """Repeat the decision. The caller holds the lock."""
+        try:
+            state = self._records.read_destination(self._own, self._started_at)
+        except OutboxStoreError as error:
+            if self._first_state is None:
+                raise
+            _logger.debug("keeping the last decision on the destination: %s", error)
+            self._plan_next_check()
+            return
+        first = self._first_state or state
+        if state.can_store:
+            state = self._store_change(state)
+        else:
+            state = rule.state_without_table(
+                self._own, first, state, was_admitted=self._was_admitted
+            )
+        self._apply(state)
+        self._first_state = first
+        if state.can_store or state.record is not None:
+            self._plan_next_check()
+        else:
+            self._valid_until = math.inf
+
+    def _store_change(self, state: OutboxState) -> OutboxState:
+        """Write the record if it changes, and return the state that the decision is based on."""
+        if self._changed_record(state) is None:
+            return state
+        try:
+            return self._records.update_destination(
+                self._own, self._started_at, self._changed_record
+            )
+        except DeferredError:
+            self._plan_next_check()
+            raise
+        except OutboxStoreError as error:
+            _logger.debug("could not record the destination, and will retry: %s", error)
+            return state
+
+    def _changed_record(self, state: OutboxState) -> DestinationRecord | None:
+        if rule.decide(self._own, state, was_admitted=self._was_admitted) is not None:
+            return None
+        lease_id = self._lease_id if self._senders else None
+        record = rule.record_after_admission(self._own, state, lease_id)
+        return None if state.is_stored and record == state.record else record
+
+    def _apply(self, state: OutboxState) -> None:
+        refusal = rule.decide(self._own, state, was_admitted=self._was_admitted)
+        if refusal is not None:
+            # From now on, any waiting row may have been written for the other destination.
+            self._started_at = math.inf
+        elif self.refusal is not None or not self._was_admitted:
+            self._take_over(state)
+            self._was_admitted = True
+            self._is_logged = False
+        self._is_retired = state.record is not None and state.record.retired == self._own.name
+        self.refusal = refusal
+
+    def _take_over(self, state: OutboxState) -> None:
+        """Log a change of destination, and wait until displaced senders have noticed it."""
+        own = self._own
+        record = state.record
+        wait = rule.record_after_admission(own, state, None).since - state.now
+        if record is not None and record.present != own.name:
+            _logger.info("table %s now sends to %s, not %s", self._table, own.name, record.present)
+            if wait > 0 and own.previous != record.present:
+                _misuse.always("other-destination").warn(
+                    "a running process was sending the rows of table %s to %s, and this one takes "
+                    "them back for %s: stop the process with the wrong broker or topic, and "
+                    "recover what it has sent with `pragmatic-ddd resend`",
+                    self._table,
+                    record.present,
+                    own.name,
+                )
+        if wait > 0:
+            time.sleep(min(wait, rule.HANDOVER_SECONDS))  # the database clock may have stepped back
+
+    def _plan_next_check(self) -> None:
+        if not self._senders:
+            seconds = rule.CHECK_SECONDS if self.refusal is None else 0.0
+            self._valid_until = time.monotonic() + seconds
+            return
+        # Only a process that was suspended gets this far without a renewal.
+        self._valid_until = time.monotonic() + rule.LEASE_SECONDS
+        if self._renewal is None:
+            job = Job(deferrable(self._renew), self._report_error, first_delay=_check_interval())
+            renewal = PeriodicRunner("outbox-destination", [job], on_stop=self._release)
+            renewal.start()
+            self._renewal = renewal
+
+    def _renew(self) -> dt.timedelta:
+        with self._lock:
+            if self._senders and self._valid_until < math.inf:
+                self._refresh()
+                self._log_refusal()
+        return _check_interval()
+
+    def _report_error(self, error: BaseException) -> dt.timedelta:
+        level = failure_level(error, otherwise=logging.DEBUG)  # the senders report an outage
+        _logger.log(level, "could not check the destination of table %s: %r", self._table, error)
+        return _check_interval()
+
+    def _release(self) -> None:
+        first = self._first_state
+        if first is not None and not (first.can_store and self._was_admitted):
+            return
+        try:
+            self._records.update_destination(self._own, self._started_at, self._without_lease)
+        except Exception as error:  # noqa: BLE001  # the thread's outermost frame
+            _logger.debug("could not release the lease, which will expire: %r", error)
+
+    def _without_lease(self, state: OutboxState) -> DestinationRecord | None:
+        record = state.record
+        if record is None or self._lease_id not in record.leases or self._senders:
+            return None
+        leases = dict(record.leases)
+        del leases[self._lease_id]
+        return attrs.evolve(record, leases=leases)
+
+    def _log_refusal(self) -> None:
+        if (refusal := self.refusal) is not None and not self._is_logged:
+            self._is_logged = True
+            problem = refusal.as_problem(self._table, self._own)
+            _logger.error("this process relays nothing: %s", problem)
+
+
+def gate_for(
+    store: object, publisher: object, config: OutboxRelayConfig, metrics: IEventMetrics
+) -> DestinationGate | None:
+    """Return a sender's gate, or ``None`` if its store or event manager cannot be checked."""
+    gates = getattr(store, "destination_gates", None)
+    if not isinstance(gates, DestinationGates) or mode_of(store) is not OutboxMode.RELAY:
+        return None
+    own = destination_of(publisher, config)
+    if own is None:
+        return None
+    if own not in gates.by_destination:
+        records = with_limits(gates.records, config, metrics, PublishPath.RELAY)
+        gates.by_destination[own] = DestinationGate(own, records, gates.table, gates.opened_at)
+    return gates.by_destination[own]
+
+
+def _check_interval() -> dt.timedelta:
+    return dt.timedelta(seconds=rule.CHECK_SECONDS)

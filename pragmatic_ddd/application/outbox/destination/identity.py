@@ -1,0 +1,81 @@
+"""Names the place to which an event manager sends the rows of an outbox.
+
+The names are a stored format: see ADR 0040.
+"""
+
+from typing import Final
+
+import attrs
+
+from pragmatic_ddd.application.events.topics import only_topic
+from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
+
+IN_PROCESS: Final = "in-process"
+GROUP_PREFIX: Final = "group:"
+
+# By the package of their event manager.
+_BROKERS = {
+    "pragmatic_ddd_kafka": "kafka",
+    "pragmatic_ddd_rabbitmq": "rabbitmq",
+    "pragmatic_ddd_redis": "redis",
+    "pragmatic_ddd_rocketmq": "rocketmq",
+    "pragmatic_ddd_rocketmq_grpc": "rocketmq",
+}
+
+
+@attrs.frozen(kw_only=True)
+class Destination:
+    """A broker's default topic, the durable subscribers of a group, or the sending process.
+
+    Attributes:
+        name: ``outbox.destination``, or else the derived name.
+        derived_name: Such as ``rocketmq:orders``, ``group:shop`` or ``in-process``. It is ``None``
+            if the event manager's destination is unknown.
+        previous: The name of the destination that an operator allows it to replace.
+        group: The group of the sender's own subscribers.
+    """
+
+    name: str
+    derived_name: str | None
+    previous: str | None = None
+    group: str | None = None
+
+
+def destination_of(
+    publisher: object, config: OutboxRelayConfig, local_group: str | None = None
+) -> Destination | None:
+    """Return an event manager's destination, or ``None`` if it cannot be compared with others.
+
+    Args:
+        publisher: The event manager.
+        config: The outbox settings.
+        local_group: The group for which events are stored directly, if that replaces the manager.
+    """
+    group = local_group
+    if _package_of(publisher) == "pragmatic_ddd_local":
+        group = group or getattr(publisher, "local_group", None)
+    derived_name = None
+    if group is not None:
+        derived_name = GROUP_PREFIX + group
+    elif _package_of(publisher) == "pragmatic_ddd_local":
+        derived_name = IN_PROCESS
+    elif (broker := broker_of(publisher)) is not None:
+        group = getattr(publisher, "intake_group", None)
+        topic = only_topic(getattr(publisher, "topics", None))
+        derived_name = None if topic is None else f"{broker}:{topic}"
+    name = config.destination or derived_name
+    if name is None:
+        return None
+    return Destination(
+        name=name, derived_name=derived_name, previous=config.previous_destination, group=group
+    )
+
+
+def broker_of(publisher: object) -> str | None:
+    """Return the kind of broker of a built-in event manager. A subclass may send elsewhere."""
+    return _BROKERS.get(_package_of(publisher))
+
+
+def _package_of(publisher: object) -> str:
+    # Not type(), because the tracing proxy reports the class of the manager that it wraps.
+    return publisher.__class__.__module__.partition(".")[0]

@@ -1,0 +1,146 @@
+"""Decides whether a sender may send the rows of an outbox. Every function here is pure."""
+
+import enum
+import math
+from typing import Final
+
+import attrs
+
+from pragmatic_ddd.application.diagnosis import Problem
+from pragmatic_ddd.application.outbox.destination.identity import (
+    GROUP_PREFIX,
+    IN_PROCESS,
+    Destination,
+)
+from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
+
+CHECK_SECONDS: Final = 5.0
+# Displaced senders stop at their next check.
+HANDOVER_SECONDS: Final = CHECK_SECONDS + 1
+LEASE_SECONDS: Final = 30.0
+PROVISIONAL_SECONDS: Final = 3600.0
+
+
+class Reason(enum.Enum):
+    """Why the present destination keeps the outbox."""
+
+    MOVED = "since a confirmed move"
+    RUNNING = "which has a running sender"
+    WAITING_ROWS = "for which rows are waiting"
+
+
+@attrs.frozen
+class Refusal:
+    """A sender must claim no rows, because they belong to the ``present`` destination."""
+
+    present: str
+    reason: Reason
+
+    def as_problem(self, table: str, own: Destination) -> Problem:
+        """Describe the refusal and its remedies."""
+        fix = (
+            "if this is a second service, give it its own outbox table with store=. Otherwise, "
+            "correct its broker, topic and outbox.destination, or pass roles=[] in a script"
+        )
+        if self.reason is Reason.RUNNING:
+            fix += f". A sender that was killed counts as running for {LEASE_SECONDS:g} seconds"
+        return Problem(
+            f"table {table} sends to {self.present}, {self.reason.value}, but this process would "
+            f"send its rows to {own.name}, where their subscribers would miss them",
+            f"{fix}. To move the outbox, set outbox.previous-destination to {self.present}",
+        )
+
+
+def decide(own: Destination, state: OutboxState, *, was_admitted: bool = False) -> Refusal | None:
+    """Return why a sender is refused, or ``None`` if it may send.
+
+    Args:
+        own: The sender's destination.
+        state: What the database shows.
+        was_admitted: Whether this sender has been admitted since its start.
+    """
+    record = state.record
+    if record is None or record.present == own.name:
+        return None
+
+    # Even if its own setting names the new destination, or the two would displace each other.
+    if record.retired == own.name and was_admitted:
+        return Refusal(record.present, Reason.MOVED)
+
+    is_confirmed = own.previous in record.admitted_at
+    is_earlier = record.admitted_at.get(own.name, math.inf) < record.admitted_at[record.present]
+    if is_confirmed or is_earlier:
+        return None
+
+    if _running_leases(record, state.now):
+        return Refusal(record.present, Reason.RUNNING)
+
+    was_displaced = own.name in record.admitted_at
+    may_take_rows = was_displaced or not record.has_sent or inherits(own, record.present, state)
+    if state.has_older_rows and not may_take_rows:
+        return Refusal(record.present, Reason.WAITING_ROWS)
+    return None
+
+
+def inherits(own: Destination, present: str, state: OutboxState) -> bool:
+    """Return whether the subscribers for which the rows were written have moved to ``own``."""
+    if present.startswith(GROUP_PREFIX):
+        group = present.removeprefix(GROUP_PREFIX)
+        return group == own.group or group not in state.groups
+    # Its subscribers are not stored, so their first broker cannot be told from another service.
+    return present == IN_PROCESS
+
+
+def record_after_admission(
+    own: Destination, state: OutboxState, lease_id: str | None
+) -> DestinationRecord:
+    """Return the record with an admitted sender, and with its lease if it keeps running."""
+    now = state.now
+    record = state.record
+    if record is None:
+        record = DestinationRecord(present=own.name, since=now, admitted_at={own.name: now})
+    elif record.present != own.name:
+        record = DestinationRecord(
+            present=own.name,
+            since=now + HANDOVER_SECONDS if _running_leases(record, now) else now,
+            admitted_at={own.name: now, **record.admitted_at},
+            retired=None if record.retired == own.name else record.retired,
+        )
+
+    is_confirmed = own.previous != own.name and own.previous in record.admitted_at
+    if is_confirmed:
+        record = attrs.evolve(record, retired=own.previous)
+    if is_confirmed or now >= record.since + PROVISIONAL_SECONDS:
+        record = attrs.evolve(record, admitted_at={own.name: record.admitted_at[own.name]})
+
+    leases = _running_leases(record, now)
+    # Renewed after half of its time, so that most checks only read.
+    if lease_id is not None and leases.get(lease_id, now) - now <= LEASE_SECONDS / 2:
+        leases[lease_id] = now + LEASE_SECONDS
+    return attrs.evolve(record, leases=leases)
+
+
+def state_without_table(
+    own: Destination, first: OutboxState, latest: OutboxState, *, was_admitted: bool
+) -> OutboxState:
+    """Return the state to decide by if no record can be stored.
+
+    The receipts at the sender's first reading show who was there before it. A later receipt of
+    such a destination counts as its lease. Once the result has no record, it never has one again.
+    """
+    record = first.record
+    if record is None or own.name in record.admitted_at or own.previous in record.admitted_at:
+        return attrs.evolve(latest, record=None)
+    for name in record.admitted_at:
+        sent_at = latest.last_sent_at.get(name, -math.inf)
+        if sent_at > max(first.now, latest.now - LEASE_SECONDS):
+            running = attrs.evolve(record, present=name, leases={name: sent_at + LEASE_SECONDS})
+            return attrs.evolve(latest, record=running)
+    if not was_admitted:
+        return attrs.evolve(latest, record=record)
+    is_provisional = latest.now < first.now + PROVISIONAL_SECONDS
+    return attrs.evolve(latest, record=record if is_provisional else None, has_older_rows=False)
+
+
+def _running_leases(record: DestinationRecord, now: float) -> dict[str, float]:
+    return {sender: expiry for sender, expiry in record.leases.items() if expiry > now}

@@ -1,0 +1,123 @@
+"""Programs with different destinations on one outbox table."""
+
+import contextlib
+import datetime as dt
+import itertools
+import json
+import secrets
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_app import Application, Router
+from pragmatic_ddd_sqlalchemy.tables import outbox_message
+from tests.adapters.sqlalchemy.durable.service import HOUR, Step, change, publish, rows
+from tests.support import servers
+from tests.support.waiting import eventually
+
+_URLS = {
+    "kafka": f"kafka://{servers.kafka_bootstrap()}",
+    "rabbitmq": servers.rabbitmq_url(),
+    "redis": servers.redis_url(),
+    "rocketmq": f"rocketmq://{servers.rocketmq_name_server()}",
+}
+
+
+class Deployment:
+    """A program is named like its destination. Its group is the part after the colon."""
+
+    def __init__(self, database, new_engine):
+        self.database = database
+        self.new_engine = new_engine
+        self.suffix = f"-{secrets.token_hex(4)}"
+        self.running = contextlib.ExitStack()
+        self._numbers = itertools.count()
+        self._handled_by = {}
+
+    def app(self, program, settings=(), *, url=None, **options):
+        kind, _, group = program.partition(":")
+        router = Router()
+
+        @router.subscriber("note")
+        def note(event: Step):
+            self._handled_by[event.label] = program
+
+        defaults = {"routers": [router], "durable": kind != "in-process"}
+        if kind in _URLS:
+            defaults = {"broker": _URLS[kind], "topic": group + self.suffix, "roles": "write,relay"}
+        return Application.service(
+            group or "shop",
+            self.new_engine(url or self.database.url),
+            metadata=sa.MetaData(),
+            events=[Step],
+            # The check of the group would otherwise refuse some starts first.
+            settings={"durable.served-elsewhere": "shop,billing", "outbox.poll-interval": "50ms"}
+            | dict(settings),
+            **defaults | options,
+        )
+
+    def start(self, program, settings=(), **options):
+        app = self.app(program, settings, **options)
+        if program.startswith(("kafka", "rocketmq")):
+            app.create_topics(queues=1)
+        return self.running.enter_context(app)
+
+    def try_start(self, program, settings=(), **options):
+        """Return the running application, or ``None`` if it was refused."""
+        try:
+            return self.start(program, settings, **options)
+        except ConfigurationError as error:
+            if "outbox.previous-destination" not in str(error):
+                raise
+            return None
+
+    def serve(self, program, settings=(), **options):
+        """Start a program, and check that its commit arrives."""
+        app = self.start(program, settings, **options)
+        assert self.arrival(self.commit(app)) == program
+        return app
+
+    def commit(self, app):
+        label = chr(ord("a") + next(self._numbers))
+        publish(app, label)
+        return label
+
+    def add_waiting_row(self, *, is_due=True):
+        """Store an old event. One that is not due also waits while a relay is running."""
+        label = chr(ord("a") + next(self._numbers))
+        writer = self.app("in-process", roles=[])
+        now = dt.datetime.now(dt.UTC)
+        with writer.engine.begin() as connection:
+            event = Step(aggregate_id=label, label=label)
+            writer.outbox.recorder(connection).record("order", label, event)
+            update = sa.update(outbox_message).filter_by(aggregate_id=label)
+            due_at = now - HOUR if is_due else now + HOUR
+            connection.execute(update.values(created_at=now - HOUR, due_at=due_at))
+        return label
+
+    def make_due(self):
+        is_pending = outbox_message.c.status == "PENDING"
+        change(self.database, outbox_message, is_pending, due_at=dt.datetime.now(dt.UTC) - HOUR)
+
+    def row(self, label):
+        with self.database.connect() as connection:
+            return connection.execute(sa.select(outbox_message).filter_by(aggregate_id=label)).one()
+
+    def arrival(self, label):
+        """Wait until an event is sent, and return the program whose destination has it."""
+        eventually(lambda: self.row(label).status == "SENT")
+        receipt = self.row(label).receipt
+        if receipt.startswith("in-process"):
+            eventually(lambda: label in self._handled_by)
+            return self._handled_by[label]
+        broker = "rocketmq" if "offset" in receipt else "redis"
+        return f"{broker}:{receipt.split()[-1].removesuffix(self.suffix)}"
+
+    def record(self):
+        query = "SELECT payload FROM durable_timer WHERE outbox = '(destination)'"
+        [(payload,)] = rows(self.database, query)
+        return json.loads(payload)
+
+    def execute(self, statement):
+        with self.database.begin() as connection:
+            connection.exec_driver_sql(statement)

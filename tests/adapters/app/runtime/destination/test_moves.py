@@ -1,0 +1,276 @@
+"""Stray processes, confirmed moves, and the changes that need no setting."""
+
+import datetime as dt
+import logging
+
+import pytest
+
+from pragmatic_ddd.application.outbox import OutboxRelay
+from pragmatic_ddd.application.outbox.destination import rule
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_app.doctor import destination_checks
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_pytest import OutboxTester
+from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
+from pragmatic_ddd_sqlalchemy.store.receipts import read_sends
+from tests.adapters.sqlalchemy.durable.service import Step, on_postgresql, rows
+from tests.support.databases import user_with
+from tests.support.waiting import eventually
+from tests.support.warning_codes import warning_codes
+
+with_redis = pytest.mark.service("redis")
+
+
+def is_refused(app):
+    return "destination" in app.health().components
+
+
+def hand_wired_relay(deployment, manager_class=InMemoryEventManager):
+    events = manager_class(OrjsonEventSerializer(EventTypeRegistry(Step)))
+    events.register_subscriber("note", Step, lambda _: None)
+    deployment.running.enter_context(events)
+    return OutboxRelay(store=deployment.app("in-process").store, publisher=events)
+
+
+def test_the_earlier_destination_displaces_a_stray_until_it_stops(deployment, caplog):
+    deployment.serve("group:shop").shutdown()
+    stray = deployment.serve("in-process")
+
+    production = deployment.start("group:shop")
+
+    eventually(lambda: is_refused(stray))
+    assert (stray.health().is_live, stray.health().is_ready) == (True, False)
+    assert "sends to group:shop" in stray.health().components["relay"].detail
+    assert deployment.arrival(deployment.commit(stray)) == "in-process"
+    assert deployment.arrival(deployment.add_waiting_row()) == "group:shop"
+    assert "takes them back for group:shop" in caplog.text
+    production.shutdown()
+    assert deployment.arrival(deployment.add_waiting_row()) == "in-process"
+    assert caplog.text.count("this process relays nothing") == 1
+
+
+def test_a_takeover_becomes_final_while_the_newcomer_runs(deployment, monkeypatch):
+    deployment.serve("group:shop").shutdown()
+    deployment.serve("in-process")
+
+    monkeypatch.setattr(rule, "PROVISIONAL_SECONDS", 0)
+
+    eventually(lambda: list(deployment.record()["admitted_at"]) == ["in-process"])
+    assert deployment.try_start("group:shop") is None
+
+
+def test_after_a_confirmed_move_the_old_process_sends_nothing(deployment):
+    old = deployment.serve("group:shop")
+
+    deployment.start("group:billing", {"outbox.previous-destination": "group:shop"})
+
+    eventually(lambda: is_refused(old))
+    assert deployment.arrival(deployment.commit(old)) == "group:billing"
+    assert deployment.try_start("group:shop") is None
+
+
+def test_a_hand_wired_relay_claims_nothing(deployment):
+    deployment.serve("group:shop").shutdown()
+    label = deployment.add_waiting_row()
+    relay = hand_wired_relay(deployment)
+
+    with pytest.raises(ConfigurationError, match=r"sends to group:shop.* to in-process.*store="):
+        relay.run_once()
+    with relay:
+        eventually(lambda: "rows are waiting" in relay.check_health().detail)
+
+    assert (deployment.row(label).status, deployment.row(label).attempts) == ("PENDING", 0)
+
+
+def test_a_hand_wired_relay_holds_a_lease_until_its_shutdown(deployment):
+    with hand_wired_relay(deployment) as relay:
+        eventually(lambda: relay.check_health().is_ready)
+        assert deployment.try_start("group:shop") is None
+
+    eventually(lambda: not deployment.record()["leases"])
+
+
+def test_a_custom_event_manager_is_not_compared(deployment):
+    class Forwarder(InMemoryEventManager):
+        pass
+
+    deployment.serve("group:shop").shutdown()
+    deployment.add_waiting_row()
+
+    assert hand_wired_relay(deployment, Forwarder).run_once().sent == 1
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "DELETE FROM durable_timer",
+        "UPDATE durable_timer SET payload = '{}'",
+        "DELETE FROM outbox_message",
+    ],
+    ids=["upgrade", "damaged record", "purged receipts"],
+)
+def test_either_the_record_or_the_receipts_protect_waiting_rows(deployment, statement):
+    deployment.serve("group:shop").shutdown()
+    deployment.execute(statement)
+    label = deployment.add_waiting_row()
+
+    assert deployment.try_start("in-process") is None
+    deployment.start("group:shop")
+    assert deployment.arrival(label) == "group:shop"
+
+
+@with_redis
+@pytest.mark.parametrize("durable", [True, False])
+def test_a_stopped_service_switches_quietly(deployment, caplog, durable):
+    if not durable:
+        deployment.execute("DROP TABLE durable_timer")
+    local = "group:shop" if durable else "in-process"
+
+    for program in (local, "redis:shop", "redis:billing", "redis:shop", local):
+        deployment.serve(program, durable=durable).shutdown()
+
+    assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+@with_redis
+def test_a_topic_that_was_never_used_can_be_corrected(deployment):
+    deployment.start("redis:typo").shutdown()
+    label = deployment.add_waiting_row()
+
+    deployment.start("redis:shop")
+
+    assert deployment.arrival(label) == "redis:shop"
+
+
+@with_redis
+def test_without_the_table_a_newcomer_gives_way_to_later_receipts(deployment):
+    deployment.execute("DROP TABLE durable_timer")
+    web = deployment.serve("redis:shop", durable=False, roles="write")
+    stray = deployment.start("redis:typo", durable=False)
+
+    deployment.commit(web)
+
+    eventually(lambda: is_refused(stray))
+    assert web.health().is_ready
+
+
+@pytest.mark.parametrize(
+    ("broker", "settings"),
+    [
+        pytest.param("kafka", {}, marks=pytest.mark.service("kafka")),
+        pytest.param(
+            "rabbitmq", {"rabbitmq.unroutable": "discard"}, marks=pytest.mark.service("rabbitmq")
+        ),
+        pytest.param("redis", {"redis.partitions": 2}, marks=with_redis),
+        pytest.param("rocketmq", {}, marks=pytest.mark.service("rocketmq")),
+    ],
+)
+def test_receipts_name_the_destination_like_the_record(deployment, database, broker, settings):
+    app = deployment.start(f"{broker}:shop", settings)
+    label = deployment.commit(app)
+    eventually(lambda: deployment.row(label).status == "SENT")
+
+    with database.connect() as connection:
+        [send] = read_sends(connection, app.store.table, until=dt.datetime.now(dt.UTC))
+
+    assert f"{send.kind}:{send.topic}" == deployment.record()["present"]
+
+
+@with_redis
+def test_a_name_distinguishes_equal_topics(deployment):
+    deployment.serve("redis:shop", {"outbox.destination": "production"}, roles="write")
+
+    assert deployment.try_start("redis:shop") is None
+
+
+@with_redis
+def test_a_sender_with_a_topic_for_an_event_is_not_compared(deployment):
+    deployment.serve("redis:shop", roles="write")
+
+    deployment.start("redis:billing", {"event.topic.durable.step": f"shop{deployment.suffix}"})
+
+    assert deployment.arrival(deployment.add_waiting_row()) == "redis:shop"
+
+
+@pytest.mark.parametrize("is_started", [True, False])
+@pytest.mark.parametrize(("program", "count"), [("redis:billing", 1), ("redis:shop", 0)])
+def test_a_writer_of_another_service_is_warned_once(deployment, caplog, program, count, is_started):
+    deployment.serve("group:shop")
+    writer = (deployment.start if is_started else deployment.app)(program, roles=[])
+
+    labels = [deployment.commit(writer), deployment.commit(writer)]
+
+    assert [deployment.arrival(label) for label in labels] == ["group:shop", "group:shop"]
+    assert warning_codes(caplog) == ["other-destination"] * count
+
+
+def test_the_tester_is_neither_refused_nor_warned(deployment, caplog):
+    deployment.serve("group:shop")
+    app = deployment.app("redis:billing")
+
+    with OutboxTester(app), app:
+        deployment.commit(app)
+
+    assert warning_codes(caplog) == []
+    assert deployment.record()["present"] == "group:shop"
+
+
+@on_postgresql
+@pytest.mark.parametrize("readable", ["outbox_message", "durable_timer"])
+def test_a_sender_that_may_not_write_the_record_sends(deployment, database, readable):
+    label = deployment.add_waiting_row()
+
+    with user_with(database, "ALL ON outbox_message") as url:
+        deployment.execute(f"GRANT SELECT ON {readable} TO {url.username}")
+        with deployment.app("in-process", url=url) as app:
+            assert deployment.arrival(label) == "in-process"
+        app.engine.dispose()
+
+    assert rows(database, "SELECT name FROM durable_timer") == []
+
+
+def test_doctor_compares_the_destination(deployment):
+    def status(program, settings=()):
+        results = deployment.app(program, settings).run_checks(skip=set(CHECKS) - {"destination"})
+        return next(result.status for result in results if result.check == "destination")
+
+    production = deployment.serve("group:shop")
+
+    assert status("group:shop") == "ok"
+    assert status("redis:billing") == "error"
+    assert status("redis:billing", {"outbox.previous-destination": "group:shop"}) == "ok"
+    assert status("redis:shop") == "warning"  # a first broker, before the old release is stopped
+    production.shutdown()
+    assert status("redis:billing") == "warning"
+    assert deployment.record()["present"] == "group:shop"
+
+
+def test_a_later_group_does_not_lock_out_a_registered_one(deployment, caplog):
+    deployment.serve("group:shop").shutdown()
+    deployment.serve("group:billing").shutdown()
+
+    deployment.serve("group:shop", {"durable.served-elsewhere": "another"})
+
+    assert "group-conflict" in warning_codes(caplog)
+
+
+@with_redis
+def test_a_sender_that_is_not_compared_is_reported_by_its_receipts(deployment, caplog, monkeypatch):
+    production = deployment.serve("redis:shop")
+    watch = production._lifecycle.runtime._receipts.job
+    settings = {"event.topic.durable.step": f"billing{deployment.suffix}"}
+    other = deployment.serve("redis:billing", settings, roles="write")
+    watch.work()
+    assert deployment.arrival(deployment.commit(other)) == "redis:billing"
+    watch.work()
+    assert warning_codes(caplog) == []  # it could still be a rolling deploy
+
+    monkeypatch.setattr(destination_checks, "_DEPLOY_TIME", dt.timedelta(seconds=-1))
+    watch.work()
+    watch.work()
+
+    assert warning_codes(caplog) == ["shared-outbox"]
+    results = production.run_checks(skip=set(CHECKS) - {"destination"})
+    [finding] = [finding for result in results for finding in result.findings]
+    assert f"to topic billing{deployment.suffix}" in finding.problem

@@ -1,0 +1,95 @@
+import attrs
+import pytest
+
+from pragmatic_ddd.application.outbox.destination.identity import Destination
+from pragmatic_ddd.application.outbox.destination.rule import (
+    Reason,
+    Refusal,
+    decide,
+    record_after_admission,
+    state_without_table,
+)
+from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
+
+NOW = 10_000
+NEW = Destination(name="new", derived_name="new", group="shop")
+CONFIRMED = attrs.evolve(NEW, previous="old")
+RUNNING = {"sender": NOW + 1}
+
+
+def state(present="old", *, has_older_rows=True, groups=(), **fields):
+    fields = {"since": NOW - 1, "admitted_at": {present: 1}, "has_sent": True} | fields
+    record = DestinationRecord(present=present, **fields)
+    return OutboxState(now=NOW, record=record, has_older_rows=has_older_rows, groups=groups)
+
+
+CASES = {
+    "new outbox": (NEW, OutboxState(now=NOW, record=None), None),
+    "same destination": (NEW, state("new", leases=RUNNING), None),
+    "running": (NEW, state(leases=RUNNING, has_older_rows=False), Reason.RUNNING),
+    "expired lease": (NEW, state(leases={"sender": NOW}, has_older_rows=False), None),
+    "waiting rows": (NEW, state(), Reason.WAITING_ROWS),
+    "nothing sent": (NEW, state(has_sent=False), None),
+    "confirmed": (CONFIRMED, state(leases=RUNNING), None),
+    "confirmed for another": (CONFIRMED, state("other"), Reason.WAITING_ROWS),
+    "earlier": (NEW, state(leases=RUNNING, admitted_at={"new": 0, "old": 1}), None),
+    "displaced": (NEW, state(leases=RUNNING, admitted_at={"old": 1, "new": 2}), Reason.RUNNING),
+    "resumes": (NEW, state(admitted_at={"old": 1, "new": 2}), None),
+    "first broker": (NEW, state("group:shop", groups=["shop"]), None),
+    "first broker too early": (NEW, state("group:shop", leases=RUNNING), Reason.RUNNING),
+    "another group": (NEW, state("group:billing", groups=["billing"]), Reason.WAITING_ROWS),
+    "moved group": (NEW, state("group:billing", groups=["shop"]), None),
+    "in process": (NEW, state("in-process"), None),
+    "confirmed rollback": (CONFIRMED, state(retired="new", leases=RUNNING), None),
+}
+
+
+@pytest.mark.parametrize(("own", "found", "reason"), CASES.values(), ids=CASES)
+def test_the_decision(own, found, reason):
+    assert decide(own, found) == (reason and Refusal(found.record.present, reason))
+
+
+def test_a_running_sender_does_not_undo_a_confirmed_move():
+    found = state(retired="new", has_older_rows=False)
+
+    assert decide(CONFIRMED, found, was_admitted=True) == Refusal("old", Reason.MOVED)
+
+
+def test_a_takeover_is_provisional_for_an_hour():
+    record = record_after_admission(NEW, state(), "own")
+
+    def may_return_after(seconds):
+        later = OutboxState(now=NOW + seconds, record=record)
+        return set(record_after_admission(NEW, later, "own").admitted_at)
+
+    assert (record.present, record.since, record.has_sent) == ("new", NOW, False)
+    assert may_return_after(3599) == {"old", "new"}
+    assert may_return_after(3600) == {"new"}
+
+
+def test_a_confirmed_move_is_final_and_waits_for_running_senders():
+    record = record_after_admission(CONFIRMED, state(leases=RUNNING), None)
+
+    assert record == DestinationRecord(
+        present="new", since=NOW + 6, admitted_at={"new": NOW}, retired="old"
+    )
+
+
+@pytest.mark.parametrize(("left", "renewed"), [(16, 16), (15, 30), (-1, 30)])
+def test_a_lease_is_renewed_after_half_of_its_time(left, renewed):
+    found = state("new", leases={"own": NOW + left, "killed": NOW, **RUNNING})
+
+    assert record_after_admission(NEW, found, "own").leases == {"own": NOW + renewed, **RUNNING}
+
+
+@pytest.mark.parametrize(
+    ("sent_after", "was_admitted", "reason"),
+    [(99, True, Reason.RUNNING), (50, True, None), (50, False, Reason.WAITING_ROWS)],
+)
+def test_without_the_table_a_recent_receipt_counts_as_a_lease(sent_after, was_admitted, reason):
+    last_sent_at = {"old": NOW + sent_after, "new": NOW + 100}
+    latest = attrs.evolve(state("new"), now=NOW + 100, last_sent_at=last_sent_at)
+
+    found = state_without_table(NEW, state(), latest, was_admitted=was_admitted)
+
+    assert decide(NEW, found) == (reason and Refusal("old", reason))
