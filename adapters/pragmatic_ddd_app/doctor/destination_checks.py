@@ -32,6 +32,7 @@ _misuse = MisuseLog(__name__)
 _SAMPLED_ROWS = 1000  # another service may have a small share of the traffic
 _MIN_DELAY = dt.timedelta(seconds=1)
 _MAX_DELAY = dt.timedelta(minutes=1)
+_COMMIT_TIME = dt.timedelta(seconds=5)  # a receipt becomes visible after its time
 _DEPLOY_TIME = dt.timedelta(minutes=5)
 # A single check cannot wait for new rows, so it attributes older ones to a renamed topic.
 _MAX_SEND_AGE = dt.timedelta(hours=1)
@@ -56,12 +57,14 @@ def destination_problems(
             if own.previous != record.present:
                 yield _change_problem(own, record, state, outbox.fullname)
             return
-        if record is not None and record.retired is not None:  # earlier sends were intended
-            since = max(since, dt.datetime.fromtimestamp(record.since, dt.UTC))
-    sends = read_sends(connection, outbox, until=now, limit=_SAMPLED_ROWS)
-    for send, problem in _sent_elsewhere(wiring, sends):
-        if send.sent_at > since:
-            yield problem
+        if record is not None and not state.last_sent_at:  # earlier rows were not its own
+            began_at = record.since if record.retired else record.admitted_at[own.name]
+            since = max(since, dt.datetime.fromtimestamp(began_at, dt.UTC))
+    if group is None and own is not None:  # without a record, a switch would look like a fault
+        return
+    sends = read_sends(connection, outbox, after=since, until=now, limit=_SAMPLED_ROWS)
+    for _, problem in _sent_elsewhere(wiring, sends):
+        yield problem
 
 
 def _change_problem(
@@ -94,6 +97,7 @@ class ReceiptWatch:
         self._has_direct_sends = False
         # These are database times.
         self._broker_since: dt.datetime | None = None
+        self._read_to: dt.datetime | None = None
         self._noticed_at: dict[str | None, dt.datetime] = {}  # by topic
         self.job = Job(self._check, self._report_error)
 
@@ -109,8 +113,10 @@ class ReceiptWatch:
     def _compare(self, connection: sa.Connection) -> None:
         outbox = self._wiring.store.table
         now = database_time(connection, outbox)
-        sends = read_sends(connection, outbox, until=now, limit=_SAMPLED_ROWS)
+        sends = read_sends(connection, outbox, after=self._read_to, until=now, limit=_SAMPLED_ROWS)
+        self._read_to = now - _COMMIT_TIME
         if self._broker_since is None:
+            self._has_direct_sends = any(send.kind == GROUP for send in sends)
             self._broker_since = self._first_use_of_broker(connection, sends, now)
         self._warn_of_direct_sends(sends, self._broker_since)
         if not self._is_relay:
@@ -126,7 +132,7 @@ class ReceiptWatch:
         """Look back only if a process without a broker may be running."""
         # An earlier use of the broker belongs to a deploy that was rolled back.
         recent = [send for send in sends if send.topic and now - send.sent_at < _DEPLOY_TIME]
-        if not recent or all(send.kind != GROUP for send in sends):
+        if not recent or not self._has_direct_sends:
             return now
         served_at = connection.scalar(sa.select(sa.func.max(self._subscriptions.c.served_at)))
         is_served = served_at is not None and now - utc(served_at) < SERVED_WITHIN
@@ -134,7 +140,6 @@ class ReceiptWatch:
 
     def _warn_of_direct_sends(self, sends: list[Send], broker_since: dt.datetime) -> None:
         direct = [send.sent_at for send in sends if send.kind == GROUP]
-        self._has_direct_sends = bool(direct)
         if direct and max(direct) > broker_since:
             self._misuse.once("mixed-releases").warn(
                 "a process without a broker is still sending events from %s. It passes them "

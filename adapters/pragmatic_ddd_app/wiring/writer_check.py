@@ -9,7 +9,7 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.outbox.destination.identity import Destination
 from pragmatic_ddd.application.outbox.destination.rule import inherits
 from pragmatic_ddd_app.wiring.notifier import CommitNotifier
-from pragmatic_ddd_sqlalchemy.errors import is_denied
+from pragmatic_ddd_sqlalchemy.errors import is_conflict
 from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
 
 _misuse = MisuseLog(__name__)
@@ -30,13 +30,16 @@ class WriterCheck:
         senders = self.notifier.senders
         if senders.process_id == os.getpid() and not senders.are_elsewhere:
             return
+        savepoint = connection.begin_nested()
         try:
-            with connection.begin_nested():
-                other = self._other_destination(connection)
+            other = self._other_destination(connection)
         except sa.exc.DBAPIError as error:
-            if not is_denied(error):
+            if error.connection_invalidated or is_conflict(error):  # the transaction may be lost
                 raise
+            savepoint.rollback()
+            _misuse.logger.debug("could not read the destination of the outbox: %s", error)
             return
+        savepoint.commit()
         if other is not None:
             _misuse.always("other-destination").warn(
                 "this process stores events for %s, but table %s sends them to %s, where their "

@@ -14,15 +14,21 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox.destination.gate import RecordChange
 from pragmatic_ddd.application.outbox.destination.identity import GROUP_PREFIX, Destination
-from pragmatic_ddd.application.outbox.destination.rule import PROVISIONAL_SECONDS
+from pragmatic_ddd.application.outbox.destination.rule import (
+    PROVISIONAL_SECONDS,
+    record_from_receipts,
+    running_leases,
+)
 from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
+from pragmatic_ddd.application.permanent_failures import is_permanent_failure
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key, standalone_tables
-from pragmatic_ddd_sqlalchemy.errors import is_permission_error, is_unique_violation
+from pragmatic_ddd_sqlalchemy.errors import is_permission_error, is_unique_violation, translate_error
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_time
 from pragmatic_ddd_sqlalchemy.store.receipts import GROUP, Send, read_sends
@@ -33,7 +39,11 @@ _PAYLOAD = "SELECT payload FROM {table} WHERE owner_key = :owner_key AND name = 
 
 
 class DestinationRow:
-    """Reads and writes the record of one outbox, in the caller's transaction."""
+    """Reads and writes the record of one outbox, in the caller's transaction.
+
+    Attributes:
+        can_store: Whether the timers table is usable, or ``None`` until ``read`` has looked.
+    """
 
     def __init__(self, outbox: sa.Table) -> None:
         self._outbox = outbox
@@ -41,13 +51,13 @@ class DestinationRow:
         self._key = {"owner_key": hashed_key(_MARKER, outbox.name), "name": _MARKER}
         self._select = TableSql(self._tables.timers, f"SELECT {{now}}, ({_PAYLOAD})")
         self._lock = TableSql(self._tables.timers, f"{_PAYLOAD} {{for_update}}")
-        self._can_store: bool | None = None
+        self.can_store: bool | None = None
 
     def read(self, connection: sa.Connection, own: Destination | None = None) -> OutboxState:
         """Return the stored record, or else what the receipts show."""
-        if self._can_store is None:
-            self._can_store = if_readable(self._tables.timers, connection) is not None
-        if not self._can_store:
+        if self.can_store is None:
+            self.can_store = self._has_timers(connection) and self._is_beside_outbox(connection)
+        if not self.can_store:
             return self._from_receipts(connection, own, database_time(connection, self._outbox))
         state = self.read_stored(connection)
         return state if state.is_stored else self._from_receipts(connection, own, _time(state.now))
@@ -66,18 +76,16 @@ class DestinationRow:
         record = state.record
         if record is None:
             return state
-        # It is stored with the next write, because the receipts are purged eventually.
+        is_present = state.is_stored and record.present == own.name
+        # This is stored, because the receipts are purged eventually.
         if not record.has_sent and self._has_sent(connection, record, state.now):
-            state = attrs.evolve(state, record=attrs.evolve(record, has_sent=True))
-        if record.admitted_at.keys() == {own.name} or (
-            state.is_stored and record.present == own.name
-        ):
+            state = attrs.evolve(state, record=attrs.evolve(record, has_sent=True), is_stored=False)
+        if is_present or record.admitted_at.keys() == {own.name}:
             return state
-        return attrs.evolve(
-            state,
-            has_older_rows=self._has_older_rows(connection, started_at),
-            groups=self.groups(connection),
-        )
+        state = attrs.evolve(state, groups=self.groups(connection))
+        if running_leases(record, state.now):  # they decide, so a large backlog is not scanned
+            return state
+        return attrs.evolve(state, has_older_rows=self._has_older_rows(connection, started_at))
 
     def update(
         self, connection: sa.Connection, own: Destination, started_at: float, change: RecordChange
@@ -105,18 +113,35 @@ class DestinationRow:
         connection.execute(insert)
         return state
 
-    def groups(self, connection: sa.Connection) -> list[str]:
-        """Return the groups that have durable subscribers."""
+    def groups(self, connection: sa.Connection) -> list[str] | None:
+        """Return the groups that have durable subscribers, unless they cannot be read."""
         subscriptions = if_readable(self._tables.subscriptions, connection)
         if subscriptions is None:
-            return []
+            return None
         return sorted(connection.scalars(sa.select(subscriptions.c.consumer_group).distinct()))
+
+    def _has_timers(self, connection: sa.Connection) -> bool:
+        try:
+            return if_readable(self._tables.timers, connection) is not None
+        except sa.exc.DBAPIError as error:
+            if not is_permanent_failure(translate_error(error, connection, self._tables.timers)):
+                raise
+            return False  # an unrelated table has that name
+
+    def _is_beside_outbox(self, connection: sa.Connection) -> bool:
+        """A search path can lead to the timers of another schema, and so to another's record."""
+        if schema_of(self._outbox, connection) is not None:
+            return True
+        select = TableSql(self._outbox, lambda backend: f"SELECT {backend.timers.current_schema}")
+        schema = select.on(connection).execute(connection).scalar()
+        names = sa.inspect(connection).get_table_names(schema)
+        return (self._outbox.name in names) == (self._tables.timers.name in names)
 
     def _from_receipts(
         self, connection: sa.Connection, own: Destination | None, now: dt.datetime
     ) -> OutboxState:
         state = OutboxState(
-            now=now.timestamp(), record=None, is_stored=False, can_store=bool(self._can_store)
+            now=now.timestamp(), record=None, is_stored=False, can_store=bool(self.can_store)
         )
         if own is not None and own.derived_name is None:  # it would not recognize its own receipts
             return state
@@ -130,23 +155,13 @@ class DestinationRow:
         sends = sorted([*earlier, *latest], key=lambda send: send.sent_at)
         has_group = any(send.kind == GROUP for send in sends)
         group = self._likely_group(connection, own) if has_group else ""
-        admitted_at: dict[str, float] = {}
-        last_sent_at: dict[str, float] = {}
-        for send in sends:
-            name = _name_of(send, group, own)
-            admitted_at.setdefault(name, send.sent_at.timestamp())
-            last_sent_at[name] = send.sent_at.timestamp()
-        record = DestinationRecord(
-            present=_name_of(latest[0], group, own),
-            since=state.now,
-            admitted_at=admitted_at,
-            has_sent=True,
-        )
-        return attrs.evolve(state, record=record, last_sent_at=last_sent_at)
+        named = [(_name_of(send, group, own), send.sent_at.timestamp()) for send in sends]
+        record = record_from_receipts(named, state.now)
+        return attrs.evolve(state, record=record, last_sent_at=dict(named))
 
     def _likely_group(self, connection: sa.Connection, own: Destination | None) -> str:
         """A receipt does not name its group, so a registered sender takes it for its own."""
-        groups = self.groups(connection)
+        groups = self.groups(connection) or []
         if own is not None and own.group is not None and (own.group in groups or not groups):
             return own.group
         return groups[0] if groups and self._outbox.name not in groups else self._outbox.name
@@ -170,19 +185,17 @@ class DestinationRecords:
 
     def __init__(self, transactions: StoreTransactions) -> None:
         self._transactions = transactions
-        self._can_store = False
 
     @functools.cached_property
     def _row(self) -> DestinationRow:
         return DestinationRow(self._transactions.table)
 
     def read_destination(self, own: Destination, started_at: float) -> OutboxState:
-        if self._can_store:  # the usual check takes one statement
-            state = self._transactions.read_latest(self._row.read_stored)
-            if state.record is not None and state.record.present == own.name:
-                return state
+        state = self._read_stored() if self._row.can_store else None
+        if state is not None and state.record is not None and state.record.present == own.name:
+            return state  # the usual check, which takes one statement
         try:
-            state = self._transactions.read(
+            return self._transactions.read(
                 lambda connection: self._row.read_for_decision(connection, own, started_at)
             )
         except OutboxStoreError as error:
@@ -190,8 +203,6 @@ class DestinationRecords:
                 raise
             # Grants by column can allow sending, but not reading the receipts.
             return OutboxState(now=0.0, record=None, is_stored=False, can_store=False)
-        self._can_store = state.can_store
-        return state
 
     def update_destination(
         self, own: Destination, started_at: float, change: RecordChange
@@ -203,6 +214,15 @@ class DestinationRecords:
             if not is_unique_violation(error.__cause__):
                 raise
         return self._transactions.write(update)  # another process has just inserted the row
+
+    def _read_stored(self) -> OutboxState | None:
+        try:
+            return self._transactions.read_latest(self._row.read_stored)
+        except OutboxStoreError as error:
+            if not is_permanent_failure(error):
+                raise
+            self._row.can_store = None  # the table or the grant may be gone
+            return None
 
 
 def _name_of(send: Send, group: str, own: Destination | None) -> str:

@@ -42,6 +42,7 @@ def read_sends(
     outbox: sa.Table,
     *,
     until: dt.datetime,
+    after: dt.datetime | None = None,
     limit: int = _SAMPLED_ROWS,
     is_oldest_first: bool = False,
 ) -> list[Send]:
@@ -49,6 +50,8 @@ def read_sends(
     columns = outbox.c
     query = sa.select(columns.sent_at, columns.event_type, columns.status, columns.receipt)
     query = query.where(columns.sent_at <= until)
+    if after is not None:
+        query = query.where(columns.sent_at > after)
     query = query.order_by(columns.sent_at if is_oldest_first else columns.sent_at.desc())
     sends = []
     for row in connection.execute(query.limit(limit)):

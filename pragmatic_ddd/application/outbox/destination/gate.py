@@ -77,12 +77,28 @@ class DestinationGates:
         self.opened_at = time.monotonic()
 
 
-class DestinationGate:
-    """Tells the senders of one destination what they may send. Thread-safe.
+@attrs.frozen(kw_only=True)
+class _Decision:
+    """The result of a check. It is replaced as a whole, so senders read it without a lock.
 
     Attributes:
-        refusal: The result of the latest check.
+        first_state: The first reading since the senders started.
+        was_admitted: Whether any check since then has admitted them.
+        is_retired: Whether a confirmed move has replaced their destination.
+        is_final: Whether no later check could refuse them, which needs an outbox without a record.
+        valid_until: The monotonic time at which a sender must repeat the check itself.
     """
+
+    refusal: rule.Refusal | None = None
+    first_state: OutboxState | None = None
+    was_admitted: bool = False
+    is_retired: bool = False
+    is_final: bool = False
+    valid_until: float = -math.inf
+
+
+class DestinationGate:
+    """Tells the senders of one destination what they may send. Thread-safe."""
 
     def __init__(
         self, own: Destination, records: IDestinationRecords, table: str, started_at: float
@@ -100,15 +116,13 @@ class DestinationGate:
         self._senders: weakref.WeakSet[object] = weakref.WeakSet()
         self._renewal: PeriodicRunner | None = None
         self._lease_id = os.urandom(6).hex()
-        self._forget_decision()
-
-    def _forget_decision(self) -> None:
-        self.refusal: rule.Refusal | None = None
-        self._first_state: OutboxState | None = None
-        self._was_admitted = False
-        self._is_retired = False
+        self._decision = _Decision()
         self._is_logged = False
-        self._valid_until = -math.inf
+
+    @property
+    def refusal(self) -> rule.Refusal | None:
+        """The result of the latest check."""
+        return self._decision.refusal
 
     @contextlib.contextmanager
     def holding(self, sender: object) -> Iterator[None]:
@@ -121,9 +135,10 @@ class DestinationGate:
 
     def enter(self, sender: object) -> None:
         """Hold a lease for a running sender, from the next check on. Idempotent."""
-        if not self._senders:
-            self._valid_until = -math.inf
+        is_first = not self._senders
         self._senders.add(sender)
+        if is_first:
+            self._decision = attrs.evolve(self._decision, valid_until=-math.inf)
 
     def leave(self, sender: object) -> None:
         """Undo ``enter``. The last sender releases the lease. Never raises."""
@@ -137,7 +152,8 @@ class DestinationGate:
         if renewal is not None:
             renewal.shutdown(_RELEASE_TIMEOUT)
         self._started_at = time.monotonic()
-        self._forget_decision()
+        self._decision = _Decision()
+        self._is_logged = False
 
     def check(self) -> None:
         """Raise ``ConfigurationError`` unless this process may send the rows of other processes.
@@ -161,7 +177,7 @@ class DestinationGate:
             self.may_claim()
         except Exception as error:  # noqa: BLE001  # must not stop a worker
             _logger.debug("could not check the destination: %r", error)
-        return self.refusal is None or not self._is_retired
+        return self.refusal is None or not self._decision.is_retired
 
     def check_health(self) -> ComponentHealth:
         """Return the latest decision, without blocking."""
@@ -173,35 +189,44 @@ class DestinationGate:
         )
 
     def _refresh_if_due(self) -> None:
-        if time.monotonic() < self._valid_until:
+        if time.monotonic() < self._decision.valid_until:
             return
         with self._lock:
-            if time.monotonic() >= self._valid_until:
+            if time.monotonic() >= self._decision.valid_until:
                 self._refresh()
 
     def _refresh(self) -> None:
         """Repeat the decision. The caller holds the lock."""
+        own = self._own
+        last = self._decision
         try:
-            state = self._records.read_destination(self._own, self._started_at)
+            state = self._records.read_destination(own, self._started_at)
         except OutboxStoreError as error:
-            if self._first_state is None:
+            if last.first_state is None:
                 raise
             _logger.debug("keeping the last decision on the destination: %s", error)
-            self._plan_next_check()
+            self._keep(last)
             return
-        first = self._first_state or state
+        first = last.first_state or state
         if state.can_store:
             state = self._store_change(state)
         else:
-            state = rule.state_without_table(
-                self._own, first, state, was_admitted=self._was_admitted
-            )
-        self._apply(state)
-        self._first_state = first
-        if state.can_store or state.record is not None:
-            self._plan_next_check()
-        else:
-            self._valid_until = math.inf
+            state = rule.state_without_table(own, first, state, was_admitted=last.was_admitted)
+        refusal = rule.decide(own, state, was_admitted=last.was_admitted)
+        if refusal is not None:
+            # From now on, any waiting row may have been written for the other destination.
+            self._started_at = math.inf
+        elif last.refusal is not None or not last.was_admitted:
+            self._is_logged = False
+            self._wait_for_handover(state)
+        decision = _Decision(
+            refusal=refusal,
+            first_state=first,
+            was_admitted=last.was_admitted or refusal is None,
+            is_retired=state.record is not None and state.record.retired == own.name,
+            is_final=state.record is None and not state.can_store,
+        )
+        self._keep(decision)
 
     def _store_change(self, state: OutboxState) -> OutboxState:
         """Write the record if it changes, and return the state that the decision is based on."""
@@ -212,32 +237,20 @@ class DestinationGate:
                 self._own, self._started_at, self._changed_record
             )
         except DeferredError:
-            self._plan_next_check()
+            self._keep(self._decision)
             raise
         except OutboxStoreError as error:
             _logger.debug("could not record the destination, and will retry: %s", error)
             return state
 
     def _changed_record(self, state: OutboxState) -> DestinationRecord | None:
-        if rule.decide(self._own, state, was_admitted=self._was_admitted) is not None:
+        if rule.decide(self._own, state, was_admitted=self._decision.was_admitted) is not None:
             return None
         lease_id = self._lease_id if self._senders else None
         record = rule.record_after_admission(self._own, state, lease_id)
         return None if state.is_stored and record == state.record else record
 
-    def _apply(self, state: OutboxState) -> None:
-        refusal = rule.decide(self._own, state, was_admitted=self._was_admitted)
-        if refusal is not None:
-            # From now on, any waiting row may have been written for the other destination.
-            self._started_at = math.inf
-        elif self.refusal is not None or not self._was_admitted:
-            self._take_over(state)
-            self._was_admitted = True
-            self._is_logged = False
-        self._is_retired = state.record is not None and state.record.retired == self._own.name
-        self.refusal = refusal
-
-    def _take_over(self, state: OutboxState) -> None:
+    def _wait_for_handover(self, state: OutboxState) -> None:
         """Log a change of destination, and wait until displaced senders have noticed it."""
         own = self._own
         record = state.record
@@ -256,14 +269,16 @@ class DestinationGate:
         if wait > 0:
             time.sleep(min(wait, rule.HANDOVER_SECONDS))  # the database clock may have stepped back
 
-    def _plan_next_check(self) -> None:
-        if not self._senders:
-            seconds = rule.CHECK_SECONDS if self.refusal is None else 0.0
-            self._valid_until = time.monotonic() + seconds
-            return
-        # Only a process that was suspended gets this far without a renewal.
-        self._valid_until = time.monotonic() + rule.LEASE_SECONDS
-        if self._renewal is None:
+    def _keep(self, decision: _Decision) -> None:
+        """Let the senders use a decision, and plan the next check."""
+        if decision.is_final:
+            seconds = math.inf
+        elif self._senders:
+            seconds = rule.LEASE_SECONDS  # the thread replaces it sooner, unless it is suspended
+        else:
+            seconds = rule.CHECK_SECONDS if decision.refusal is None else 0.0
+        self._decision = attrs.evolve(decision, valid_until=time.monotonic() + seconds)
+        if self._senders and self._renewal is None and not decision.is_final:
             job = Job(deferrable(self._renew), self._report_error, first_delay=_check_interval())
             renewal = PeriodicRunner("outbox-destination", [job], on_stop=self._release)
             renewal.start()
@@ -271,7 +286,7 @@ class DestinationGate:
 
     def _renew(self) -> dt.timedelta:
         with self._lock:
-            if self._senders and self._valid_until < math.inf:
+            if self._senders and not self._decision.is_final:
                 self._refresh()
                 self._log_refusal()
         return _check_interval()
@@ -282,8 +297,8 @@ class DestinationGate:
         return _check_interval()
 
     def _release(self) -> None:
-        first = self._first_state
-        if first is not None and not (first.can_store and self._was_admitted):
+        first = self._decision.first_state
+        if first is not None and not (first.can_store and self._decision.was_admitted):
             return
         try:
             self._records.update_destination(self._own, self._started_at, self._without_lease)

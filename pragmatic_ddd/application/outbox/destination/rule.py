@@ -2,6 +2,7 @@
 
 import enum
 import math
+from collections.abc import Sequence
 from typing import Final
 
 import attrs
@@ -63,8 +64,11 @@ def decide(own: Destination, state: OutboxState, *, was_admitted: bool = False) 
     if record is None or record.present == own.name:
         return None
 
-    # Even if its own setting names the new destination, or the two would displace each other.
-    if record.retired == own.name and was_admitted:
+    is_running = bool(running_leases(record, state.now))
+    # A release that confirmed a move and then failed to start must not stall the outbox.
+    has_failed = not (is_running or record.has_sent) and state.now > record.since + LEASE_SECONDS
+    # This overrides the sender's own setting, or the two would keep displacing each other.
+    if record.retired == own.name and was_admitted and not has_failed:
         return Refusal(record.present, Reason.MOVED)
 
     is_confirmed = own.previous in record.admitted_at
@@ -72,10 +76,10 @@ def decide(own: Destination, state: OutboxState, *, was_admitted: bool = False) 
     if is_confirmed or is_earlier:
         return None
 
-    if _running_leases(record, state.now):
+    if is_running:
         return Refusal(record.present, Reason.RUNNING)
 
-    was_displaced = own.name in record.admitted_at
+    was_displaced = was_admitted and own.name in record.admitted_at
     may_take_rows = was_displaced or not record.has_sent or inherits(own, record.present, state)
     if state.has_older_rows and not may_take_rows:
         return Refusal(record.present, Reason.WAITING_ROWS)
@@ -86,7 +90,8 @@ def inherits(own: Destination, present: str, state: OutboxState) -> bool:
     """Return whether the subscribers for which the rows were written have moved to ``own``."""
     if present.startswith(GROUP_PREFIX):
         group = present.removeprefix(GROUP_PREFIX)
-        return group == own.group or group not in state.groups
+        was_moved = state.groups is not None and group not in state.groups
+        return group == own.group or was_moved
     # Its subscribers are not stored, so their first broker cannot be told from another service.
     return present == IN_PROCESS
 
@@ -102,7 +107,7 @@ def record_after_admission(
     elif record.present != own.name:
         record = DestinationRecord(
             present=own.name,
-            since=now + HANDOVER_SECONDS if _running_leases(record, now) else now,
+            since=now + HANDOVER_SECONDS if running_leases(record, now) else now,
             admitted_at={own.name: now, **record.admitted_at},
             retired=None if record.retired == own.name else record.retired,
         )
@@ -113,11 +118,25 @@ def record_after_admission(
     if is_confirmed or now >= record.since + PROVISIONAL_SECONDS:
         record = attrs.evolve(record, admitted_at={own.name: record.admitted_at[own.name]})
 
-    leases = _running_leases(record, now)
+    leases = running_leases(record, now)
     # Renewed after half of its time, so that most checks only read.
     if lease_id is not None and leases.get(lease_id, now) - now <= LEASE_SECONDS / 2:
         leases[lease_id] = now + LEASE_SECONDS
     return attrs.evolve(record, leases=leases)
+
+
+def record_from_receipts(sends: Sequence[tuple[str, float]], now: float) -> DestinationRecord:
+    """Reconstruct a record from the destinations and times of some sends, the oldest first."""
+    present, since = sends[0]
+    admitted_at: dict[str, float] = {}
+    for name, sent_at in sends:
+        admitted_at.setdefault(name, sent_at)
+        if name != present:
+            present = name
+            since = sent_at
+    if sends[-1][1] >= since + PROVISIONAL_SECONDS:
+        admitted_at = {present: admitted_at[present]}
+    return DestinationRecord(present=present, since=now, admitted_at=admitted_at, has_sent=True)
 
 
 def state_without_table(
@@ -142,5 +161,6 @@ def state_without_table(
     return attrs.evolve(latest, record=record if is_provisional else None, has_older_rows=False)
 
 
-def _running_leases(record: DestinationRecord, now: float) -> dict[str, float]:
+def running_leases(record: DestinationRecord, now: float) -> dict[str, float]:
+    """Return the leases that have not expired."""
     return {sender: expiry for sender, expiry in record.leases.items() if expiry > now}

@@ -34,12 +34,12 @@ class OutboxState:
     Attributes:
         now: The time of the reading.
         record: The stored record, or else what the receipts show. It is ``None`` without both.
-        is_stored: Whether the record comes from its row.
+        is_stored: Whether the record is in its row exactly like this.
         can_store: Whether the table for that row exists, and this user may read it.
-        last_sent_at: The latest receipt of each destination, if the record is not stored.
+        last_sent_at: The latest receipt of each destination, if the record comes from receipts.
         has_older_rows: Whether rows from before the sender's start are waiting.
-        groups: The groups that have durable subscribers. Like ``has_older_rows``, it is read only
-            for a sender of another destination.
+        groups: The groups that have durable subscribers, or ``None`` if they are unknown. Like
+            ``has_older_rows``, they are read only for a sender of another destination.
     """
 
     now: float
@@ -48,4 +48,4 @@ class OutboxState:
     can_store: bool = True
     last_sent_at: Mapping[str, float] = attrs.field(factory=dict)
     has_older_rows: bool = False
-    groups: Collection[str] = ()
+    groups: Collection[str] | None = None

@@ -623,11 +623,15 @@ def test_no_query_scans_the_sent_rows(new_app, shared):
         app.run_checks(skip=["broker"])
         return len(steps)
 
+    def send(numbers):
+        store(app, *(f"{number}-1" for number in numbers))
+        sent = "UPDATE outbox_message SET status = 'SENT', sent_at = due_at"
+        execute(app.engine, f"{sent} WHERE message_id <> 'a-1'")
+        age(app)
+
+    send(range(100))  # the sample of receipts that shows the destination
     before = cost()
-    store(app, *(f"{number}-1" for number in range(2000)))
-    sent = "UPDATE outbox_message SET status = 'SENT', sent_at = due_at WHERE message_id <> 'a-1'"
-    execute(app.engine, sent)
-    age(app)
+    send(range(100, 2100))
 
     assert cost() < before + 20
 

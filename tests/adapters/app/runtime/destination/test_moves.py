@@ -4,6 +4,7 @@ import datetime as dt
 import logging
 
 import pytest
+import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.application.outbox.destination import rule
@@ -14,6 +15,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from pragmatic_ddd_sqlalchemy.store.receipts import read_sends
+from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from tests.adapters.sqlalchemy.durable.service import Step, on_postgresql, rows
 from tests.support.databases import user_with
 from tests.support.waiting import eventually
@@ -127,9 +129,12 @@ def test_a_stopped_service_switches_quietly(deployment, caplog, durable):
         deployment.execute("DROP TABLE durable_timer")
     local = "group:shop" if durable else "in-process"
 
-    for program in (local, "redis:shop", "redis:billing", "redis:shop", local):
+    for program in (local, "redis:shop", "redis:billing", "redis:shop"):
         deployment.serve(program, durable=durable).shutdown()
+    switched = deployment.serve("redis:other", durable=durable, roles="write")
+    results = switched.run_checks(skip=set(CHECKS) - {"destination"})
 
+    assert [finding for result in results for finding in result.findings] == []
     assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
@@ -222,12 +227,35 @@ def test_a_sender_that_may_not_write_the_record_sends(deployment, database, read
     label = deployment.add_waiting_row()
 
     with user_with(database, "ALL ON outbox_message") as url:
-        deployment.execute(f"GRANT SELECT ON {readable} TO {url.username}")
+        deployment.execute(f"GRANT SELECT ON {readable} TO {sa.make_url(url).username}")
         with deployment.app("in-process", url=url) as app:
             assert deployment.arrival(label) == "in-process"
         app.engine.dispose()
 
     assert rows(database, "SELECT name FROM durable_timer") == []
+
+
+@on_postgresql
+def test_an_outbox_in_another_schema_does_not_share_the_record(deployment, database):
+    deployment.serve("group:shop")
+    shared = sa.inspect(database).default_schema_name
+    own = f"{shared}_billing"
+    deployment.execute(f"CREATE SCHEMA {own}")
+    deployment.running.callback(deployment.execute, f"DROP SCHEMA {own} CASCADE")
+    url = database.url.update_query_dict({"options": f"-csearch_path={own},{shared}"})
+    outbox_message.create(deployment.new_engine(url))
+
+    assert deployment.start("in-process", url=url).is_running
+
+
+def test_a_program_without_durable_subscribers_does_not_need_the_table(deployment):
+    app = deployment.serve("in-process")
+    app.shutdown()
+    deployment.execute("DROP TABLE durable_timer")
+    deployment.execute("CREATE TABLE durable_timer (unrelated INTEGER)")
+
+    with app:
+        assert deployment.arrival(deployment.commit(app)) == "in-process"
 
 
 def test_doctor_compares_the_destination(deployment):

@@ -7,6 +7,7 @@ from pragmatic_ddd.application.outbox.destination.rule import (
     Refusal,
     decide,
     record_after_admission,
+    record_from_receipts,
     state_without_table,
 )
 from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
@@ -34,7 +35,8 @@ CASES = {
     "confirmed for another": (CONFIRMED, state("other"), Reason.WAITING_ROWS),
     "earlier": (NEW, state(leases=RUNNING, admitted_at={"new": 0, "old": 1}), None),
     "displaced": (NEW, state(leases=RUNNING, admitted_at={"old": 1, "new": 2}), Reason.RUNNING),
-    "resumes": (NEW, state(admitted_at={"old": 1, "new": 2}), None),
+    "restarted stray": (NEW, state(admitted_at={"old": 1, "new": 2}), Reason.WAITING_ROWS),
+    "unknown groups": (NEW, state("group:billing", groups=None), Reason.WAITING_ROWS),
     "first broker": (NEW, state("group:shop", groups=["shop"]), None),
     "first broker too early": (NEW, state("group:shop", leases=RUNNING), Reason.RUNNING),
     "another group": (NEW, state("group:billing", groups=["billing"]), Reason.WAITING_ROWS),
@@ -53,6 +55,24 @@ def test_a_running_sender_does_not_undo_a_confirmed_move():
     found = state(retired="new", has_older_rows=False)
 
     assert decide(CONFIRMED, found, was_admitted=True) == Refusal("old", Reason.MOVED)
+
+
+def test_a_displaced_sender_resumes_with_the_waiting_rows():
+    assert decide(NEW, state(admitted_at={"old": 1, "new": 2}), was_admitted=True) is None
+
+
+@pytest.mark.parametrize(("age", "resumes"), [(30, False), (31, True)])
+def test_a_retired_sender_resumes_if_its_successor_has_never_worked(age, resumes):
+    found = state(retired="new", has_sent=False, since=NOW - age)
+
+    assert (decide(NEW, found, was_admitted=True) is None) == resumes
+
+
+@pytest.mark.parametrize(("last", "names"), [(3601, ["old", "new"]), (3602, ["new"])])
+def test_an_hour_of_receipts_makes_a_takeover_final(last, names):
+    record = record_from_receipts([("old", 1), ("new", 2), ("new", last)], NOW)
+
+    assert (record.present, list(record.admitted_at)) == ("new", names)
 
 
 def test_a_takeover_is_provisional_for_an_hour():
