@@ -20,6 +20,9 @@ from pragmatic_ddd.domain import Job
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import if_readable
+from pragmatic_ddd_sqlalchemy.store.sibling_tables import outbox_names, schema_indexes
+from pragmatic_ddd_sqlalchemy.tables import outbox_table
 
 _logger = logging.getLogger(__name__)
 _misuse = MisuseLog(__name__)
@@ -28,7 +31,7 @@ _LOOKUP_INTERVAL_SECONDS = 60.0
 
 
 class JobOrigins:
-    """Looks up a sample of the received jobs in the outbox. Thread-safe."""
+    """Looks up a sample of the received jobs in the outbox tables. Thread-safe."""
 
     def __init__(self, wiring: Wiring, group: str, served_elsewhere: Collection[str]) -> None:
         self._wiring = wiring
@@ -96,10 +99,23 @@ class JobOrigins:
             return True
 
     def _is_in_outbox(self, message: OutboxMessage) -> bool:
-        outbox = self._wiring.store.table
-        query = sa.select(outbox.c.id).where(outbox.c.message_id == message.message_id)
-        row_ids: list[int] = []
+        found: list[bool] = []
         self._wiring.limited_store().inspect(
-            lambda connection: row_ids.extend(connection.scalars(query))
+            lambda connection: found.append(self._search(connection, message.message_id))
         )
-        return bool(row_ids)
+        return any(found)
+
+    def _search(self, connection: sa.Connection, message_id: str) -> bool:
+        own = self._wiring.store.table
+        if _has_row(connection, own, message_id):
+            return True
+        for name in outbox_names(schema_indexes(own, connection)) - {own.name}:
+            other = if_readable(outbox_table(sa.MetaData(), name, own.schema), connection)
+            if other is not None and _has_row(connection, other, message_id):
+                return True
+        return False
+
+
+def _has_row(connection: sa.Connection, outbox: sa.Table, message_id: str) -> bool:
+    query = sa.select(outbox.c.id).where(outbox.c.message_id == message_id)
+    return connection.execute(query).first() is not None

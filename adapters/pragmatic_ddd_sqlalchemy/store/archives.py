@@ -14,8 +14,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_sqlalchemy.errors import is_denied
-from pragmatic_ddd_sqlalchemy.sql import schema_of
-from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.store.sibling_tables import outbox_names, schema_indexes
 from pragmatic_ddd_sqlalchemy.tables import outbox_archive_table, outbox_message
 
 _misuse = MisuseLog(__name__)
@@ -38,13 +37,7 @@ def find_archive(outbox: sa.Table, connection: sa.Connection) -> sa.Table | None
     one that shares an aggregate type with the outbox's oldest rows. An empty or unreadable
     ``outbox_archive`` is assumed to belong to ``outbox_message``.
     """
-    location = {"schema": schema_of(outbox, connection), "name": outbox.name}
-    rows = (
-        TableSql(outbox, lambda backend: backend.catalog.index_names)
-        .on(connection)
-        .execute(connection, location)
-    )
-    indexes = {(str(table), str(index)) for table, index in rows}
+    indexes = schema_indexes(outbox, connection)
     archives = {
         table: outbox_archive_table(sa.MetaData(), table, outbox.schema)
         for table in sorted({table for table, _ in indexes} - {outbox.name})
@@ -53,8 +46,7 @@ def find_archive(outbox: sa.Table, connection: sa.Connection) -> sa.Table | None
     }
     if (named_after_outbox := archives.get(f"{outbox.name}_archive")) is not None:
         return named_after_outbox
-    outboxes = {table for table, index in indexes if index == f"{table}_hindered"}
-    if outboxes <= {outbox.name}:
+    if outbox_names(indexes) <= {outbox.name}:
         return next(iter(archives.values()), None)
     for archive in archives.values():
         is_own = _holds_own_aggregates(archive, outbox, connection)

@@ -12,6 +12,7 @@ from pragmatic_ddd.application.diagnosis import Severity
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, Job, Router, enqueue
 from pragmatic_ddd_app.moves import ApplicationMoves
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
@@ -271,6 +272,30 @@ def test_a_job_of_another_database_runs_with_one_warning(shop, staging, caplog):
     [warning] = warnings_in(caplog)
     for name in ("deploy.charge", f"group {shop.old}", f"topic {shop.topic}", "another database"):
         assert name in warning
+
+
+@pytest.fixture
+def second_outbox(database, new_engine):
+    table = outbox_table(sa.MetaData(), "second_outbox")
+    table.create(database)
+    store = SqlAlchemyOutboxStore(new_engine(), table=table)
+    yield store
+    store.close()
+    table.drop(database)
+
+
+@on_redis
+@on_postgresql
+def test_a_second_outbox_table_is_not_another_database(shop, second_outbox, staging, caplog):
+    writer = shop.release(shop.old, store=second_outbox, roles=["write"])
+    with shop.release(shop.old), writer:
+        commit(writer, "second table")
+        eventually(lambda: shop.handled)
+    assert warnings_in(caplog, "another database") == []
+
+    with shop.release(shop.old):
+        commit(staging, "foreign")
+        eventually(lambda: warnings_in(caplog, "another database"))
 
 
 @on_redis
