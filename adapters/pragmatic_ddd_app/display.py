@@ -1,7 +1,9 @@
-"""Errors and stored text as the command line and the console show them."""
+"""Errors, numbers and stored text as the command line and the console show them."""
 
+import datetime as dt
 import re
 
+_UNITS = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
 _PASSWORD = re.compile(r"(://[^\s:/]*:)\S*(?=@)|(password=)[^\s&]+", re.IGNORECASE)
 # What precedes the name of the subscriber that failed, in process and behind a broker.
 # A stored format: see ADR 0040.
@@ -26,3 +28,20 @@ def without_passwords(text: str) -> str:
 def without_preamble(error: str) -> str:
     """Return a subscriber's error from the subscriber's name on."""
     return _PREAMBLE.sub("", error)
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a number with its noun, such as ``2 messages``."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def number(value: float) -> str:
+    """Format a number with about three significant digits, or all digits before the point."""
+    return f"{value:,.0f}" if value >= 100 else f"{round(value, 3 if value < 1 else 1):g}"  # noqa: PLR2004
+
+
+def duration(value: dt.timedelta) -> str:
+    """Format a duration in its largest unit."""
+    seconds = max(0.0, value.total_seconds())
+    unit, size = next((one for one in _UNITS if seconds >= one[1]), ("ms", 0.001))
+    return f"{number(seconds / size)} {unit}"

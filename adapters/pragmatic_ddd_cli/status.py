@@ -7,6 +7,7 @@ from typing import Annotated, TypeVar
 import typer
 
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_app.status_problems import find_problems
 from pragmatic_ddd_cli import (
     options,
     views,
@@ -24,7 +25,6 @@ from pragmatic_ddd_cli.terminal import (
     print_remark,
 )
 from pragmatic_ddd_sqlalchemy.errors import is_permission_error
-from pragmatic_ddd_sqlalchemy.operations.doctor.timer_checks import OVERDUE_AFTER
 
 T = TypeVar("T")
 
@@ -56,6 +56,8 @@ def status(
             mismatches = target.app.compare_stored_work()
     if group is not None and not durable:
         raise CommandError(f"found no durable subscriber in group {group!r}")
+    is_stranded = any(mismatch.is_stranded for mismatch in mismatches or ())
+    problems = find_problems(report, durable or (), backlog, has_stranded_work=is_stranded)
     if as_json:
         items = None if durable is None else list(map(views.subscriber_json, durable))
         others = {
@@ -65,6 +67,7 @@ def status(
             "mismatches": None
             if mismatches is None
             else list(map(views.mismatch_json, mismatches)),
+            "problems": list(map(views.problem_json, problems)),
         }
         print_json(views.status_json(report) | others)
     else:
@@ -84,18 +87,8 @@ def status(
             print_remark(with_target(advice, app))
         views.print_timer_status(backlog, summaries or ())
         views.print_mismatches(mismatches or (), app)
-    is_late = backlog is not None and backlog.oldest_overdue_age >= OVERDUE_AFTER
-    is_stuck = any(
-        subscriber.failed
-        or subscriber.keeps_failing
-        or subscriber.is_stalled
-        or subscriber.unserved
-        or subscriber.withdrawn
-        or subscriber.state != "active"
-        for subscriber in durable or ()
-    )
-    is_stranded = any(mismatch.is_stranded for mismatch in mismatches or ())
-    return FAILURE if check and (report.failed or is_stuck or is_late or is_stranded) else SUCCESS
+        views.print_problems(problems, app)
+    return FAILURE if check and any(problem.fails_check for problem in problems) else SUCCESS
 
 
 def _if_permitted(subject: str, read: Callable[[], T], *, is_required: bool) -> T | None:

@@ -9,6 +9,7 @@ from pragmatic_ddd.ports import ConsumerDeadLetter
 from pragmatic_ddd.ports.timers import TimerBacklog
 from pragmatic_ddd_app.display import without_preamble
 from pragmatic_ddd_app.doctor.comparison import Mismatch
+from pragmatic_ddd_app.status_problems import StatusProblem
 from pragmatic_ddd_cli.advice import with_target
 from pragmatic_ddd_cli.terminal import print_fields, print_line, print_table
 from pragmatic_ddd_sqlalchemy.operations import (
@@ -194,6 +195,20 @@ def print_mismatches(mismatches: Sequence[Mismatch], app: str | None) -> None:
         print_line()
         print_line(f"{'stranded' if mismatch.is_stranded else 'warning'}: {mismatch.problem}")
         print_line(f"fix: {with_target(mismatch.fix, app)}")
+
+
+def problem_json(problem: StatusProblem) -> dict[str, object]:
+    """Return one item of ``problems`` in the result of ``status``."""
+    return {"code": problem.code, "problem": problem.text, "fails_check": problem.fails_check}
+
+
+def print_problems(problems: Sequence[StatusProblem], app: str | None) -> None:
+    """Print one line per problem."""
+    if problems:
+        print_line()
+    for problem in problems:
+        label = "problem" if problem.fails_check else "warning"
+        print_line(f"{label}: {with_target(problem.text, app)}")
 
 
 def letter_json(letter: ConsumerDeadLetter) -> dict[str, object]:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from pragmatic_ddd_console.text import duration, number
+from pragmatic_ddd_app.display import duration, number
 from pragmatic_ddd_sqlalchemy.operations import ActivityInterval
 
 _LATENCY_TICKS = (0.001, 0.01, 0.1, 1, 10, 60, 600, 3600, 86400, 86400 * 30, 86400 * 3650)

@@ -8,6 +8,7 @@ from starlette.responses import Response
 
 from pragmatic_ddd.ports import OutboxMode
 from pragmatic_ddd.ports.message_headers import MAX_HEADER_LENGTH
+from pragmatic_ddd_app.status_problems import find_problems
 from pragmatic_ddd_console.charts import latency_chart, throughput_chart
 from pragmatic_ddd_console.permissions import if_permitted
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
@@ -55,6 +56,7 @@ class OutboxPages:
         window = visit.choice("window", _WINDOWS) or "15min"
         status = self.operations.status(limit=5)
         subscribers = self.subscribers.readable(1)
+        timers = None if self.timers is None else if_permitted(self.timers.backlog)
         shows_sent = visit.choice("chart", ["sent"]) is not None
         intervals = self._activity(_WINDOWS[window], [] if shows_sent else subscribers or [])
         return visit.render(
@@ -62,7 +64,7 @@ class OutboxPages:
             status=status,
             subscribers=subscribers,
             verb="handled" if subscribers and not shows_sent else "sent",
-            timers=self.timers and if_permitted(self.timers.backlog),
+            problems=find_problems(status, subscribers or (), timers),
             uses_cdc=self.operations.store.mode is not OutboxMode.RELAY,
             intervals=intervals,
             throughput=throughput_chart(intervals),

@@ -16,6 +16,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd_app import display
 from pragmatic_ddd_console import security, text
 from pragmatic_ddd_console.menu import Menu
 from pragmatic_ddd_sqlalchemy.operations import JobView, MessageFilter
@@ -129,7 +130,7 @@ class Visit:
         if action is None:
             return None
         changed, confirmed = self.number("changed") or 0, self.number("of") or 0
-        result = f"{_PARTICIPLES[action]} {text.counted(changed, self.noun)}."
+        result = f"{_PARTICIPLES[action]} {display.counted(changed, self.noun)}."
         if changed < confirmed:
             cause = "claimed or resolved" if self.query("subscriber") else "resolved"
             result += f" Not changed: {confirmed - changed:,}, probably {cause} in the meantime."

@@ -10,13 +10,12 @@ from collections.abc import Callable, Iterator
 import attrs
 from markupsafe import Markup
 
-from pragmatic_ddd_app.display import escaped, without_preamble
+from pragmatic_ddd_app.display import counted, duration, escaped, number, without_preamble
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 _MAX_PAYLOAD_BYTES = 64_000
 _MAX_INDENT = 20
 _JSON_TOKEN = re.compile(r'("(?:[^"\\]|\\.)*")(\s*:)?|\{\s*\}|\[\s*\]|[][{},]|[^][{},\s]+')
-_UNITS = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
 
 
 @attrs.frozen
@@ -52,23 +51,6 @@ def shortened(value: str, length: int = 200) -> str:
 def cause(error: str | None) -> str:
     """Return an error without its preamble. Advice can be anywhere, so a stored one is not cut."""
     return shortened(without_preamble(error or "No error was recorded"), MAX_ERROR_LENGTH)
-
-
-def counted(count: int, noun: str) -> str:
-    """Return a number with its noun, such as ``2 messages``."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
-def number(value: float) -> str:
-    """Format a number with about three significant digits, or all digits before the point."""
-    return f"{value:,.0f}" if value >= 100 else f"{round(value, 3 if value < 1 else 1):g}"  # noqa: PLR2004
-
-
-def duration(value: dt.timedelta) -> str:
-    """Format a duration in its largest unit."""
-    seconds = max(0.0, value.total_seconds())
-    unit, size = next((one for one in _UNITS if seconds >= one[1]), ("ms", 0.001))
-    return f"{number(seconds / size)} {unit}"
 
 
 def instant(value: dt.datetime | None) -> str:

@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.operations.filters import (
     check_range,
     is_stored_as_job,
 )
+from pragmatic_ddd_sqlalchemy.operations.outbox_progress import with_progress
 from pragmatic_ddd_sqlalchemy.operations.resend_review import (
     KnownConsumers,
     ResendReview,
@@ -123,21 +124,25 @@ class OutboxOperations:
         Its cost grows with the number of unsent and unconfirmed rows, but not with the others.
         """
         check_count("limit", limit)
-        backlog, table = self.store.backlog(), self.store.table
-        rate, (total, blocked) = self._transactions.read(
-            lambda it: (drain_rate(it, table), blocked_aggregates(it, table, limit))
-        )
-        return StatusReport(
-            pending=backlog.pending,
-            processing=backlog.processing,
-            failed=backlog.failed,
-            oldest_unsent_age=backlog.oldest_unsent_age,
-            sent_per_second=rate,
-            blocked_aggregates=total,
-            blocked=blocked,
-            unconfirmed=backlog.unconfirmed,
-            oldest_unconfirmed_age=backlog.oldest_unconfirmed_age,
-        )
+        backlog = self.store.backlog()
+        table = self.store.table
+
+        def read(connection: sa.Connection) -> StatusReport:
+            total, blocked = blocked_aggregates(connection, table, limit)
+            report = StatusReport(
+                pending=backlog.pending,
+                processing=backlog.processing,
+                failed=backlog.failed,
+                oldest_unsent_age=backlog.oldest_unsent_age,
+                sent_per_second=drain_rate(connection, table),
+                blocked_aggregates=total,
+                blocked=blocked,
+                unconfirmed=backlog.unconfirmed,
+                oldest_unconfirmed_age=backlog.oldest_unconfirmed_age,
+            )
+            return with_progress(report, table, self.store.archive, connection)
+
+        return self._transactions.read(read)
 
     def activity(
         self, window: dt.timedelta = dt.timedelta(minutes=15), *, intervals: int = 30

@@ -11,11 +11,9 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
-from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.durable.group import Group
-from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate
 
 STALLED_AFTER = dt.timedelta(minutes=5)
@@ -29,30 +27,27 @@ class StallCheck:
     connection: sa.Connection
     sql: SubscriberSql
     group: Group
-    outbox: sa.Table | None
+    held: Sequence[HeldAggregate]
 
-    def is_stalled(
-        self,
-        *,
-        pending_age: dt.timedelta | None,
-        outbox_age: dt.timedelta,
-        held: Sequence[HeldAggregate],
-        has_rate_limit: bool,
-    ) -> bool:
-        """Return the result, given the ages of its oldest unsent and pending events, if any."""
-        name = self.sql.name
+    def is_stalled(self, *, pending_age: dt.timedelta | None, has_rate_limit: bool) -> bool:
+        """Return the result, given the age of its oldest pending event, if any."""
         # That age does not include the longest delay, which may belong to another event name.
-        longest_delay = self.group.longest_delay(name)
-        may_be_overdue = pending_age is not None and pending_age + longest_delay > STALLED_AFTER
-        if not (may_be_overdue or outbox_age > STALLED_AFTER) or not self.group.is_active(name):
+        longest_delay = self.group.longest_delay(self.sql.name)
+        if pending_age is None or pending_age + longest_delay <= STALLED_AFTER:
+            return False
+        return self._runs_without_success() and self._has_overdue(has_rate_limit=has_rate_limit)
+
+    def waits_for_outbox(self, outbox_age: dt.timedelta) -> bool:
+        """Return whether its workers finish nothing while it has old events in the outbox."""
+        return outbox_age > STALLED_AFTER and self._runs_without_success()
+
+    def _runs_without_success(self) -> bool:
+        name = self.sql.name
+        if not self.group.is_active(name):
             return False
         ages = self.group.times_since_served()
         has_run = any(age < STALLED_AFTER for (served, _), age in ages.items() if served == name)
-        if not has_run or any(map(_is_long_call, held)) or self._has_succeeded():
-            return False
-        if may_be_overdue and self._has_overdue(has_rate_limit=has_rate_limit):
-            return True
-        return outbox_age > STALLED_AFTER and self._is_outbox_idle()
+        return has_run and not any(map(_is_long_call, self.held)) and not self._has_succeeded()
 
     def _has_succeeded(self) -> bool:
         status_at = self.sql.tables.deliveries.c.status_at
@@ -98,16 +93,6 @@ class StallCheck:
             )
             query = query.where(~has_waited)
         return self._exists(query)
-
-    def _is_outbox_idle(self) -> bool:
-        """A relay that sends other events only has a backlog."""
-        if self.outbox is None:
-            return False
-        sent = MessageFilter(
-            statuses=[OutboxStatus.SENT], sent_since=self.group.now - STALLED_AFTER
-        )
-        sql = FilterSql(self.outbox, self.connection.dialect)
-        return not self._exists(sql.select(sent, self.outbox.c.sent_at))
 
     def _ago(self, age: dt.timedelta) -> object:
         return backend_of(self.connection.dialect).operations.comparable_time(self.group.now - age)

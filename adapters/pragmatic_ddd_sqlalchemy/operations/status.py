@@ -74,6 +74,11 @@ class StatusReport:
         blocked: Those with a dead letter first, then by the number of waiting messages.
         unconfirmed: The number of messages that were stored in ``cdc`` mode and are not confirmed.
         oldest_unconfirmed_age: The age of the oldest, which is the connector's lag, or zero.
+        failing_for: How long a message whose send has failed has waited while nothing was sent,
+            or zero. A rejected message does not count if another was sent after it was stored.
+        send_error: The latest error of those messages.
+        idle_for: How long messages have been due while nothing was sent, or zero if that is less
+            than five minutes.
     """
 
     pending: int
@@ -85,6 +90,9 @@ class StatusReport:
     blocked: tuple[BlockedAggregate, ...]
     unconfirmed: int = 0
     oldest_unconfirmed_age: dt.timedelta = dt.timedelta()
+    failing_for: dt.timedelta = dt.timedelta()
+    send_error: str | None = None
+    idle_for: dt.timedelta = dt.timedelta()
 
 
 class UnsentRows(NamedTuple):

@@ -67,6 +67,7 @@ class SubscriberStatus(SubscriberBacklog):
             including those not in ``held``.
         is_stalled: Whether work has been due for five minutes, and a worker has run in that time
             without any success. A pause, a rate limit or a call of that length excuses this.
+        waits_for_outbox: The same for work that is still in the outbox, which is not its failure.
     """
 
     handled_per_second: float
@@ -83,6 +84,7 @@ class SubscriberStatus(SubscriberBacklog):
     has_worker: bool = attrs.field()
     suspects: tuple[str, ...] = ()
     is_stalled: bool = False
+    waits_for_outbox: bool = False
 
     @has_worker.default
     def _is_served(self) -> bool:
@@ -247,10 +249,9 @@ def subscriber_statuses(
             in_outbox = [unsent[event_type] for event_type, _ in ages if event_type in unsent]
             first_stored_at = min([group.now, *(rows.first_stored_at for rows in in_outbox)])
             adjusted = backlog if read_model is None else read_model.adjust(backlog)
-            is_stalled = StallCheck(connection, sql, group, outbox).is_stalled(
+            stall_check = StallCheck(connection, sql, group, held)
+            is_stalled = stall_check.is_stalled(
                 pending_age=adjusted.oldest_pending_age if backlog.pending else None,
-                outbox_age=group.now - first_stored_at,
-                held=held,
                 has_rate_limit=backlog.name in turns,
             )
             yield SubscriberStatus(
@@ -269,6 +270,7 @@ def subscriber_statuses(
                 has_worker=_has_worker(dict(ages), held),
                 suspects=tuple(aggregate.message_id for aggregate in held if aggregate.is_suspect),
                 is_stalled=is_stalled,
+                waits_for_outbox=stall_check.waits_for_outbox(group.now - first_stored_at),
             )
 
 

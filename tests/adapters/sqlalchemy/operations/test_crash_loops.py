@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
-from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
+from pragmatic_ddd.testing.messages import A_MINUTE
 from pragmatic_ddd_app import Job
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from tests.adapters.app.declarations.test_cron_jobs import DAILY, POLLING
@@ -276,17 +276,6 @@ def test_a_rate_limit_excuses_everything_but_repeated_crashes(shop, rate_limits,
         pass_time(shop.engine)
 
     assert results == [False, False, False, True]
-
-
-@on_every_database
-def test_old_work_in_the_outbox_counts_unless_a_relay_makes_progress(shop):
-    outbox = shop.app.store
-    outbox.store([a_message(of="other"), attrs.evolve(a_message(of="own"), event_type="step")])
-    shop.backdate(outbox.table, "created_at")
-    assert is_stalled(shop)
-
-    outbox.mark_sent(delivered(*outbox.claim_pending(batch_size=1, lease=A_MINUTE)))
-    assert not is_stalled(shop)
 
 
 def test_status_compares_the_schedules_whatever_the_roles(new_engine, cli, monkeypatch):

@@ -1,0 +1,125 @@
+"""The problems that ``status`` and the console's overview list, and which of them fail a check."""
+
+import datetime as dt
+from collections.abc import Iterator, Sequence
+
+import attrs
+
+from pragmatic_ddd.ports.timers import TimerBacklog
+from pragmatic_ddd_app.display import counted, duration, without_passwords, without_preamble
+from pragmatic_ddd_sqlalchemy.operations import StatusReport, SubscriberStatus
+from pragmatic_ddd_sqlalchemy.operations.doctor.timer_checks import OVERDUE_AFTER
+from pragmatic_ddd_sqlalchemy.operations.stalls import STALLED_AFTER
+
+# Without a failed send, the outbox may only be waiting for a scheduled `run --once`.
+_MAX_IDLE = dt.timedelta(days=1)
+# Every timer is overdue for a moment before it fires, and a send may succeed at its first retry.
+_MOMENT = dt.timedelta(seconds=5)
+_MAX_NAMES = 3
+
+
+@attrs.frozen
+class StatusProblem:
+    """One line of the list.
+
+    Attributes:
+        code: The kind of problem, for scripts.
+        subject: The start of the text, which the console shows as a link.
+        detail: The rest of the text.
+        fails_check: Whether ``status --check`` exits with 1. Otherwise it is a warning.
+    """
+
+    code: str
+    subject: str
+    detail: str
+    fails_check: bool = attrs.field(default=True, kw_only=True)
+
+    @property
+    def text(self) -> str:
+        """The whole line."""
+        return f"{self.subject} {self.detail}"
+
+
+def find_problems(
+    outbox: StatusReport,
+    subscribers: Sequence[SubscriberStatus],
+    timers: TimerBacklog | None,
+    *,
+    has_stranded_work: bool = False,
+) -> list[StatusProblem]:
+    """Return the problems. The outbox comes first, because everything else waits for it."""
+    problems = list(_of_outbox(outbox, subscribers))
+    if count := outbox.failed + sum(subscriber.failed for subscriber in subscribers):
+        detail = f"{'needs' if count == 1 else 'need'} a replay or a skip."
+        problems.append(StatusProblem("dead-letters", counted(count, "dead letter"), detail))
+    problems += _of_subscribers(subscribers)
+    if timers is not None and timers.oldest_overdue_age >= _MOMENT:
+        age = timers.oldest_overdue_age
+        subject = counted(timers.overdue, "overdue scheduled event")
+        detail = f"should have fired up to {duration(age)} ago."
+        is_late = age >= OVERDUE_AFTER
+        problems.append(StatusProblem("overdue-timers", subject, detail, fails_check=is_late))
+    if has_stranded_work:
+        detail = "is stranded: this code does not handle it, and no other process does."
+        problems.append(StatusProblem("stranded-work", "Stored work", detail))
+    return problems
+
+
+def _of_outbox(
+    outbox: StatusReport, subscribers: Sequence[SubscriberStatus]
+) -> Iterator[StatusProblem]:
+    # A worker that runs, but gets none of its work, shows that this is not a gap between two runs.
+    is_awaited = any(subscriber.waits_for_outbox for subscriber in subscribers)
+    is_idle = outbox.idle_for >= (STALLED_AFTER if is_awaited else _MAX_IDLE)
+    unsent = counted(outbox.pending + outbox.processing, "message")
+    if outbox.failing_for >= _MOMENT:
+        error = without_passwords(without_preamble(outbox.send_error or "not recorded"))
+        yield StatusProblem(
+            "failing-sends",
+            "The outbox cannot send.",
+            f"It holds {unsent}, and has sent nothing for {duration(outbox.failing_for)}. "
+            f"Last error: {error}",
+            fails_check=is_idle or outbox.failing_for >= STALLED_AFTER,
+        )
+    elif is_idle:
+        yield StatusProblem(
+            "idle-outbox",
+            "The outbox is not sending.",
+            f"It holds {unsent}, and has sent nothing for {duration(outbox.idle_for)}. "
+            "Check that a relay is running.",
+        )
+
+
+def _of_subscribers(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusProblem]:
+    if absent := [status for status in subscribers if not status.has_worker]:
+        yield StatusProblem(
+            "no-worker",
+            counted(len(absent), "subscriber"),
+            f"{'has' if len(absent) == 1 else 'have'} no worker: {_names(absent)}. "
+            "Start one with `pragmatic-ddd run`.",
+            fails_check=any(map(_is_unserved, absent)),  # `run --once` leaves shorter gaps
+        )
+    by_state = {
+        "failing": [status for status in subscribers if status.keeps_failing or status.is_stalled],
+        "blocked": [status for status in subscribers if status.withdrawn],
+        "unserved": [
+            status for status in subscribers if status.has_worker and _is_unserved(status)
+        ],
+        "paused": [status for status in subscribers if status.paused],
+    }
+    for state, affected in by_state.items():
+        if affected:
+            subject = counted(len(affected), "subscriber")
+            detail = f"{'is' if len(affected) == 1 else 'are'} {state}: {_names(affected)}."
+            yield StatusProblem(f"{state}-subscribers", subject, detail)
+
+
+def _is_unserved(status: SubscriberStatus) -> bool:
+    """A subscriber that only has deliveries left has no event names."""
+    return bool(status.unserved) or status.state == "unserved"
+
+
+def _names(subscribers: Sequence[SubscriberStatus]) -> str:
+    names = ", ".join(status.name for status in subscribers[:_MAX_NAMES])
+    others = len(subscribers) - _MAX_NAMES
+    return f"{names} and {others} more" if others > 0 else names
