@@ -24,7 +24,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     TimerFilter,
 )
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.store.archives import find_archive
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 

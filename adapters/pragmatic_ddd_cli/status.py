@@ -6,6 +6,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
+from pragmatic_ddd.application.outbox.destination.state import OutboxState
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_app.status_problems import find_problems
 from pragmatic_ddd_cli import (
@@ -24,7 +25,9 @@ from pragmatic_ddd_cli.terminal import (
     print_line,
     print_remark,
 )
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.errors import is_permission_error
+from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
 
 T = TypeVar("T")
 
@@ -44,6 +47,7 @@ def status(
     """Show the backlog, and what is blocked and why."""
     with opened(app, database, table) as target:
         report = target.operations.status(limit=limit)
+        destination = _destination(target.operations.store)
         of_group = functools.partial(target.subscribers(group).status, limit=limit)
         durable = _if_permitted("durable subscribers", of_group, is_required=check)
         backlog = _if_permitted("timers", target.timers.backlog, is_required=check)
@@ -61,6 +65,7 @@ def status(
     if as_json:
         items = None if durable is None else list(map(views.subscriber_json, durable))
         others = {
+            "destination": destination,
             "subscribers": items,
             "timers": backlog and views.with_seconds(backlog),
             "sagas": None if summaries is None else list(map(views.with_seconds, summaries)),
@@ -73,7 +78,7 @@ def status(
     else:
         if durable:
             print_line("Outbox")
-        views.print_status(report)
+        views.print_status(report, destination)
         if report.unconfirmed:
             advice = "for the unconfirmed events, see `pragmatic-ddd cdc status`"
             print_remark(with_target(advice, app))
@@ -89,6 +94,13 @@ def status(
         views.print_mismatches(mismatches or (), app)
         views.print_problems(problems, app)
     return FAILURE if check and any(problem.fails_check for problem in problems) else SUCCESS
+
+
+def _destination(store: SqlAlchemyOutboxStore) -> str | None:
+    states: list[OutboxState] = []
+    store.inspect(lambda connection: states.append(DestinationRow(store.table).read(connection)))
+    record = states[0].record
+    return None if record is None else record.present
 
 
 def _if_permitted(subject: str, read: Callable[[], T], *, is_required: bool) -> T | None:

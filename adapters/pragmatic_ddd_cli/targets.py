@@ -42,7 +42,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     SubscriberOperations,
     TimerOperations,
 )
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 
 T = TypeVar("T")
 

@@ -45,7 +45,7 @@ def status_json(report: StatusReport) -> dict[str, object]:
     }
 
 
-def print_status(report: StatusReport) -> None:
+def print_status(report: StatusReport, destination: str | None) -> None:
     """Print the backlog and the blocked aggregates."""
     age = _rounded(report.oldest_unsent_age)
     lag = _rounded(report.oldest_unconfirmed_age)
@@ -59,6 +59,7 @@ def print_status(report: StatusReport) -> None:
             **(cdc if report.unconfirmed else {}),
             "sent per second": f"{report.sent_per_second:.2f}",
             "blocked aggregates": report.blocked_aggregates,
+            "destination": destination,
         }
     )
     if report.blocked:

@@ -65,10 +65,10 @@ from pragmatic_ddd_sqlalchemy.operations.doctor.checks import (
     DatabaseChecks,
 )
 from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import CheckSkippedError
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.read_models.history import read_history, unknown_events_problem
 from pragmatic_ddd_sqlalchemy.read_models.review import long_transactions
 from pragmatic_ddd_sqlalchemy.session.unmapped_fields import roots_in, unmapped_aggregate_fields
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.tables import DDL
 
 _MIB = 1024 * 1024

@@ -20,7 +20,7 @@ from pragmatic_ddd.domain import Job
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd_app.wiring.outbox import Wiring
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import if_readable
+from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 from pragmatic_ddd_sqlalchemy.store.sibling_tables import outbox_names, schema_indexes
 from pragmatic_ddd_sqlalchemy.tables import outbox_table
 

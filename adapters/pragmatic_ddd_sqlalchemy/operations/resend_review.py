@@ -20,8 +20,8 @@ from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, standalone_tables
 from pragmatic_ddd_sqlalchemy.errors import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.store.archives import find_archive
 from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions

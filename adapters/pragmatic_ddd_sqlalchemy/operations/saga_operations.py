@@ -16,7 +16,6 @@ from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, SagaRow, StoredTim
 from pragmatic_ddd_sqlalchemy.operations.cursors import Position, cursor_of, is_after, position_of
 from pragmatic_ddd_sqlalchemy.operations.saga_state import read_state
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
     TimerEntry,
     TimerFilter,
@@ -25,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.sql import as_dicts, as_rows
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 

@@ -23,7 +23,6 @@ from pragmatic_ddd_sqlalchemy.durable.tables import (
     rate_limit_table,
     read_model_table,
 )
-from pragmatic_ddd_sqlalchemy.errors import is_denied
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate, held_aggregates
 from pragmatic_ddd_sqlalchemy.operations.stalls import StallCheck
 from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, recent_rate, unsent_by_name
@@ -34,7 +33,7 @@ from pragmatic_ddd_sqlalchemy.read_models.states import (
     read_statuses,
 )
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables, if_readable
 
 SERVED_WITHIN = 3 * HEARTBEAT_INTERVAL
 # The alert SubscriberKeepsFailing has the same threshold.
@@ -151,30 +150,9 @@ def _has_worker(last_served: Mapping[str, dt.timedelta], held: Sequence[HeldAggr
     return has_heartbeat or any(not aggregate.is_expired for aggregate in held)
 
 
-def has_tables(tables: Sequence[sa.Table], connection: sa.Connection) -> bool:
-    """Return whether these tables of one schema exist. MySQL hides those without a grant."""
-    # Not has_table, which fails on MySQL for a user whose privileges are granted by table.
-    names = sa.inspect(connection).get_table_names(schema_of(tables[0], connection))
-    return all(one.name in names for one in tables)
-
-
 def find_read_model_table(tables: DurableTables, connection: sa.Connection) -> sa.Table | None:
     """Return that optional table, unless it is missing or only another service may read it."""
     return if_readable(read_model_table(sa.MetaData(), tables.subscriptions.schema), connection)
-
-
-def if_readable(table: sa.Table, connection: sa.Connection) -> sa.Table | None:
-    """Return a table, unless it is missing or the user may not read it."""
-    if not has_tables([table], connection):
-        return None
-    try:
-        with connection.begin_nested():
-            connection.execute(sa.select(table.c[0]).where(sa.false())).all()
-    except sa.exc.DBAPIError as error:
-        if not is_denied(error):
-            raise
-        return None
-    return table
 
 
 def known_subscribers(

@@ -11,7 +11,7 @@ from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql, by_status
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import if_readable
+from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 
 
 @attrs.frozen(kw_only=True)

@@ -26,7 +26,11 @@ from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key, standalone_tables
-from pragmatic_ddd_sqlalchemy.errors import is_permission_error, is_unique_violation, translate_error
+from pragmatic_ddd_sqlalchemy.errors import (
+    is_permission_error,
+    is_unique_violation,
+    translate_error,
+)
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable

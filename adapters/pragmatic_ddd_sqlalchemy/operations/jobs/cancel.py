@@ -38,9 +38,9 @@ from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_rows import (
 from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT, UNCONFIRMED_AT
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows, primary_key_of
 

@@ -34,10 +34,10 @@ from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_p
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     SERVED_WITHIN,
     find_read_model_table,
-    has_tables,
     known_subscribers,
 )
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions

@@ -157,3 +157,11 @@ def test_status_and_the_console_list_the_same_problems(shop, cli):
         assert problem["problem"].partition("`")[0] in text_of(page)
     assert "excludes messages on a broker" in text_of(page)
     assert visitor.click(page, "1 subscriber").is_success
+
+
+def test_status_shows_the_destination(app, database, cli):
+    command = f"status --json --database {database.url}"
+    assert cli(command).json["destination"] is None
+
+    with app:
+        assert cli(command).json["destination"] == "group:shop"
