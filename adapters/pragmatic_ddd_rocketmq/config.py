@@ -65,7 +65,7 @@ class RocketMqConfig:
     subscriber's own ``retry=`` and ``delay=`` replace them.
 
     Attributes:
-        name_server: The ``host:port`` of each name server, separated by semicolons. The native
+        name_server: The ``host:port`` of each name server, separated by "," or ";". The native
             client resolves names once, so restart the process if their addresses change.
         sender: ``native`` publishes through librocketmq, and ``builtin`` without it. ``auto`` is
             ``native`` if the library is configured or found, and ``builtin`` otherwise.

@@ -88,7 +88,7 @@ class RocketMqGrpcConfig:
         tls: Whether to use TLS. The proxy's certificate is verified.
         access_key: The access key, if the proxy requires authentication.
         secret_key: The secret key.
-        name_server: The ``host:port`` of each name server, separated by semicolons. Needed only to
+        name_server: The ``host:port`` of each name server, separated by "," or ";". Needed only to
             create topics, read dead letters, diagnose brokers and log where a new group starts,
             which gRPC cannot do.
     """

@@ -26,17 +26,17 @@ class NameServers:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Parse ``host:port`` pairs separated by semicolons, or raise ``ValueError``."""
+        """Parse ``host:port`` pairs separated by commas or semicolons, or raise ``ValueError``."""
         if may_hold_credentials(text):  # as a whole, because a password may contain semicolons
             raise ValueError(f"{redacted_address(text)} is not host:port")
         addresses = []
-        for part in filter(None, (part.strip() for part in text.split(";"))):
+        for part in filter(None, (part.strip() for part in re.split("[,;]", text))):
             found = _ADDRESS.fullmatch(part)
             if found is None or not 0 < int(found[2]) <= _MAX_PORT:
                 raise ValueError(f"{part!r} is not host:port")
             addresses.append((found[1], int(found[2])))
         if not addresses:
-            raise ValueError("expected host:port, or several separated by semicolons")
+            raise ValueError("expected host:port, or several separated by commas or semicolons")
         return cls(tuple(addresses))
 
     def __str__(self) -> str:

@@ -8,6 +8,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.configuration.setting_types import parse_datetime
 from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
@@ -35,12 +36,13 @@ def parse_instant(text: str, *, is_end: bool) -> dt.datetime:
         ValueError: The text is neither a date nor a time.
         OverflowError: In UTC, the time is outside the years 1 to 9999.
     """
+    default_time = dt.time.max if is_end else dt.time.min
     try:
         day = dt.date.fromisoformat(text)
     except ValueError:
-        instant = dt.datetime.fromisoformat(text)
+        instant = parse_datetime(text, default_time)
         return instant.replace(tzinfo=instant.tzinfo or dt.UTC).astimezone(dt.UTC)
-    return dt.datetime.combine(day, dt.time.max if is_end else dt.time.min, dt.UTC)
+    return dt.datetime.combine(day, default_time, dt.UTC)
 
 
 def check_range(since: dt.datetime | None, until: dt.datetime | None, prefix: str = "") -> None:

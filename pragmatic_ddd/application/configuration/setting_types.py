@@ -28,22 +28,23 @@ _COLLECTIONS: Mapping[object, Callable[[list[object]], object]] = {
     frozenset: frozenset,
 }
 _UNITS = {
-    "us": dt.timedelta(microseconds=1),
-    "ms": dt.timedelta(milliseconds=1),
-    "s": dt.timedelta(seconds=1),
-    "sec": dt.timedelta(seconds=1),
-    "m": dt.timedelta(minutes=1),
-    "min": dt.timedelta(minutes=1),
-    "h": dt.timedelta(hours=1),
-    "d": dt.timedelta(days=1),
+    **dict.fromkeys(("us", "microsecond", "microseconds"), dt.timedelta(microseconds=1)),
+    **dict.fromkeys(("ms", "millisecond", "milliseconds"), dt.timedelta(milliseconds=1)),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), dt.timedelta(seconds=1)),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), dt.timedelta(minutes=1)),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), dt.timedelta(hours=1)),
+    **dict.fromkeys(("d", "day", "days"), dt.timedelta(days=1)),
+    **dict.fromkeys(("w", "week", "weeks"), dt.timedelta(weeks=1)),
 }
-_SHORT_DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*([a-z]+)")
+_DURATION_PART = re.compile(rf"(\d+(?:\.\d+)?)\s*({'|'.join(_UNITS)})(?![a-z])\s*")
+_SHORT_DURATION = re.compile(f"(?:{_DURATION_PART.pattern})+")
+_DAY_IN_ZONE = re.compile(r"(\d{4}-?(?:\d\d-?\d\d|W\d\d-?\d)) ?(Z|[+-]\d\d(?::?\d\d)?)")
 _MINUTES_OR_MONTHS = re.compile(r"[\d.\s]+M\s*")
 _ISO_DURATION = re.compile(r"P(?:(\d+)D)?(?:T(?=\d)(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?")
 
 
 def duration(text: str) -> dt.timedelta:
-    """Parse a duration: ``250ms``, ``30s``, ``5min``, ``2h``, ``7d`` or ISO 8601 ``PT5M``.
+    """Parse a duration: ``250ms``, ``30s``, ``1h30m``, ``7 days``, ``1w`` or ISO 8601 ``PT5M``.
 
     Raises:
         ValueError: The format is invalid, or the duration is too large for a ``timedelta``.
@@ -54,15 +55,25 @@ def duration(text: str) -> dt.timedelta:
         raise ValueError("expected a duration of less than a billion days") from None
 
 
+def parse_datetime(text: str, default_time: dt.time = dt.time.min) -> dt.datetime:
+    """Parse ISO 8601, or raise ``ValueError``. A date with an offset gets ``default_time``."""
+    # Python takes any character as the separator, so it would read the offset as the time.
+    if day := _DAY_IN_ZONE.fullmatch(text):
+        text = f"{day[1]}T{default_time.isoformat()}{day[2]}"
+    return dt.datetime.fromisoformat(text)
+
+
 def may_mean_months(text: str) -> bool:
     """Return whether a duration is a number and ``M``, which is read as minutes."""
     return bool(_MINUTES_OR_MONTHS.fullmatch(text))
 
 
 def _parse_duration(text: str) -> dt.timedelta:
-    short = _SHORT_DURATION.fullmatch(text.lower())
-    if short and short[2] in _UNITS:
-        return float(short[1]) * _UNITS[short[2]]
+    if _SHORT_DURATION.fullmatch(text.lower()):
+        parts = _DURATION_PART.findall(text.lower())
+        units = [_UNITS[unit] for _, unit in parts]
+        if units == sorted(set(units), reverse=True):  # in 1m15d, m would mean months
+            return sum((float(count) * _UNITS[unit] for count, unit in parts), dt.timedelta())
     iso = _ISO_DURATION.fullmatch(text.upper())
     if iso and any(iso.groups()):
         days, hours, minutes, seconds = (float(part or 0) for part in iso.groups())
@@ -152,7 +163,7 @@ def _decimal(value: object) -> Decimal:
 def _datetime(value: object) -> dt.datetime:
     message = "expected a date and time with a UTC offset, such as 2026-01-31T12:00:00Z"
     try:
-        instant = value if isinstance(value, dt.datetime) else dt.datetime.fromisoformat(str(value))
+        instant = value if isinstance(value, dt.datetime) else parse_datetime(str(value))
     except ValueError:
         raise ValueError(message) from None
     if instant.utcoffset() is None:

@@ -9,6 +9,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_cli import main
+from pragmatic_ddd_cli.options import parse_time
 from tests.adapters.cli.test_commands import cli, module, pass_time, store
 from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail, send
@@ -180,3 +181,21 @@ def test_purge_keeps_its_cutoff_while_it_waits_for_the_confirmation(cli, store, 
 
     assert store.find("a-1") is None
     assert store.find("later-1") is not None
+
+
+@pytest.mark.parametrize(
+    ("option", "text", "expected"),
+    [
+        ("--since", "2026-03-14+08:00", "2026-03-13T16:00Z"),
+        ("--until", "2026-03-14+08:00", "2026-03-14T15:59:59.999999Z"),
+        ("--since", "2026-03-14-05:00", "2026-03-14T05:00Z"),
+        ("--since", "20260314+0800", "2026-03-13T16:00Z"),
+        ("--since", "2026-03-14Z", "2026-03-14T00:00Z"),
+        ("--until", "2026-03-14 08:00", "2026-03-14T08:00Z"),
+        ("--since", "1h30m", "2026-03-14T10:30Z"),
+    ],
+)
+def test_a_time_is_read_as_it_is_meant(option, text, expected):
+    now = dt.datetime(2026, 3, 14, 12, tzinfo=dt.UTC)
+
+    assert parse_time(option, text, lambda: now) == dt.datetime.fromisoformat(expected)

@@ -26,7 +26,7 @@ from tests.support import servers
         ":9876",
         "a b:9876",
         "http://localhost:9876",
-        "localhost:9876,other:9876",
+        "localhost:9876 other:9876",
         "-x:9876",
     ],
 )
@@ -35,8 +35,9 @@ def test_invalid_address_is_rejected(text: str) -> None:
         NameServers.parse(text)
 
 
-def test_addresses_are_separated_by_semicolons() -> None:
-    parsed = NameServers.parse(" ns-1.example:9876 ; 10.0.0.2:9877;")
+@pytest.mark.parametrize("separator", [";", ","])
+def test_addresses_are_separated_by_semicolons_or_commas(separator: str) -> None:
+    parsed = NameServers.parse(f" ns-1.example:9876 {separator} 10.0.0.2:9877;")
 
     assert parsed.addresses == (("ns-1.example", 9876), ("10.0.0.2", 9877))
     assert str(parsed) == "ns-1.example:9876;10.0.0.2:9877"

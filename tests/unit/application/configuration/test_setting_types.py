@@ -29,6 +29,10 @@ from tests.unit.application.configuration.sample_configs import Color, Everythin
         (" 5 MIN ", dt.timedelta(minutes=5)),
         ("2h", dt.timedelta(hours=2)),
         ("7d", dt.timedelta(days=7)),
+        ("7 days", dt.timedelta(days=7)),
+        ("1w", dt.timedelta(days=7)),
+        ("1h30m", dt.timedelta(minutes=90)),
+        ("1 minute 3 s 5ms", dt.timedelta(seconds=63.005)),
         ("PT5M", dt.timedelta(minutes=5)),
         ("pt0.5s", dt.timedelta(seconds=0.5)),
         ("P1DT2H3M4.5S", dt.timedelta(days=1, hours=2, minutes=3, seconds=4.5)),
@@ -41,7 +45,8 @@ def test_a_duration_is_read_with_its_unit(text: str, expected: dt.timedelta) -> 
 
 
 @pytest.mark.parametrize(
-    "text", ["", "30", "s", "-5s", "5 weeks", "1e3s", "P", "PT", "P1DT", "5 min 3 s", "nan s"]
+    "text",
+    ["", "30", "s", "-5s", "5 months", "1e3s", "P", "PT", "P1DT", "1M15d", "1h1h", "1h30", "nan s"],
 )
 def test_an_invalid_duration_is_rejected_with_examples(text: str) -> None:
     with pytest.raises(ValueError, match="a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M"):
@@ -83,6 +88,7 @@ def read(name: str, value: object) -> object:
             dt.datetime(2026, 1, 31, tzinfo=dt.UTC),
             dt.datetime(2026, 1, 31, tzinfo=dt.UTC),
         ),
+        ("since", "2026-01-31+08:00", dt.datetime(2026, 1, 30, 16, tzinfo=dt.UTC)),
         ("day", "2026-01-31", dt.date(2026, 1, 31)),
         ("day", dt.date(2026, 1, 31), dt.date(2026, 1, 31)),
         ("folder", "/var/log", Path("/var/log")),
