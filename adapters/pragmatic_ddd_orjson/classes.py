@@ -4,7 +4,8 @@ import contextlib
 import dataclasses
 import functools
 import typing
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from decimal import Decimal
 from typing import Any
 
 import attrs
@@ -13,8 +14,9 @@ from cattrs.gen import make_dict_structure_fn_from_attrs, make_dict_unstructure_
 
 from pragmatic_ddd.domain import Entity
 from pragmatic_ddd.domain.annotations import signature_of
+from pragmatic_ddd.domain.constructor_check import has_custom_constructor
 from pragmatic_ddd.domain.model import has_attrs_fields, is_pydantic_model
-from pragmatic_ddd_orjson.containers import checked_hooks
+from pragmatic_ddd_orjson.containers import ABSTRACT_CONTAINERS, checked_hooks, concrete_origin
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
     ConversionError,
@@ -29,9 +31,11 @@ from pragmatic_ddd_orjson.hooks import (
     type_hints,
     unexpected,
     unwrap,
+    unwritable,
     with_arguments,
 )
 from pragmatic_ddd_orjson.members import is_typed_dict, members_of, model_hooks
+from pragmatic_ddd_orjson.rebuilding import Rebuilder
 from pragmatic_ddd_orjson.schemas import (
     TAG,
     Definitions,
@@ -64,13 +68,14 @@ def class_hooks(annotation: Annotation, converter: HookConverter) -> Hooks:
     names = {each.__name__: each for each in getattr(owner, "__parameters__", ())}
     write_fields = make_dict_unstructure_fn_from_attrs(fields, owner, converter, names)
     read_fields = make_dict_structure_fn_from_attrs(fields, owner, converter, names)
+    rebuilder = Rebuilder(owner, fields, parts) if has_custom_constructor(owner) else None
 
     def write_exact(value: object) -> object:
         written = write_fields(value)
         for name, field in written.items():
             if type(field) is ConversionError:
                 return field.at(f".{name}")
-        return written
+        return written if rebuilder is None else rebuilder.checked(written)
 
     def describe(definitions: Definitions) -> Schema:
         return object_schema(
@@ -90,7 +95,7 @@ def _exact_class_hooks(
             return write_exact(value)
         if isinstance(value, owner):
             return _subclass_error(owner, type(value))
-        return unexpected(value, owner.__name__)
+        return unwritable(value, owner.__name__)
 
     def read(raw: object, kind: object) -> object:
         if type(raw) is not dict:
@@ -107,22 +112,34 @@ def _exact_class_hooks(
 @functools.lru_cache(maxsize=1024)
 def has_hidden_field(annotation: Annotation) -> bool:
     """Return whether any field in it, at any depth, has ``repr=False`` or a custom ``repr``."""
-    found = [unwrap(annotation)]
-    for each in found:
-        owner, parts = origin_of(each), list(typing.get_args(each))
+    for part in types_in(annotation):
+        owner = origin_of(part)
         if has_fields(owner):
             if any(field.repr is not True for field in _raw_fields(owner)):
                 return True
-            with contextlib.suppress(ConversionError):  # a class that has a TextFormat instead
-                parts += [field.type for field in fields_of(each)]
-        elif is_pydantic_model(owner) or is_typed_dict(owner):
-            with contextlib.suppress(ConversionError):  # as above
-                members = members_of(each)
-                if any(member.is_hidden for member in members):
-                    return True
-                parts += [member.type for member in members]
-        found.extend(part for part in map(unwrap, parts) if part not in found)
+        elif any(member.is_hidden for member in _members(part)):
+            return True
     return False
+
+
+def types_in(annotation: Annotation, scalars: Sequence[Annotation] = ()) -> Iterator[Annotation]:
+    """Yield a type, and those of its arguments and fields at any depth, except in ``scalars``."""
+    found = [unwrap(annotation)]
+    for current in found:
+        if current not in scalars:
+            yield current
+            parts = [*typing.get_args(current), *(member.type for member in _members(current))]
+            found.extend(part for part in map(unwrap, parts) if part not in found)
+
+
+def _members(annotation: Annotation) -> Sequence[_Field]:
+    owner = origin_of(annotation)
+    with contextlib.suppress(ConversionError):  # a class that has a TextFormat instead
+        if has_fields(owner):
+            return fields_of(annotation)
+        if is_pydantic_model(owner) or is_typed_dict(owner):
+            return members_of(annotation)
+    return ()
 
 
 def fields_of(annotation: Annotation) -> list[_Field]:
@@ -210,7 +227,7 @@ def _optional_hooks(hooks: Hooks, annotation: Annotation) -> Hooks:
 
 def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
     by_kind = dict(members)
-    by_tag = {kind.__name__: hooks for kind, hooks in members}
+    by_tag = {concrete_origin(kind).__name__: hooks for kind, hooks in members}
     if not len(members) == len(by_kind) == len(by_tag):
         raise ConversionError(
             "two of the union's types have the same class or the same class name"
@@ -224,7 +241,7 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
         for kind in type(value).__mro__:
             if kind in by_kind:
                 return by_kind[kind].write(value)
-        return unexpected(value, expected)
+        return _write_unrelated(value, by_kind, expected)
 
     def read(raw: Any, _: object) -> object:  # noqa: ANN401  # parsed JSON
         if type(raw) in _UNTAGGED and type(raw) in by_kind:
@@ -241,6 +258,15 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
     return Hooks(
         write, read, lambda definitions: any_of(one.describe(definitions) for _, one in members)
     )
+
+
+def _write_unrelated(value: object, members: Mapping[type, Hooks], expected: str) -> object:
+    """Write a value that inherits from no member of its union."""
+    for kind, hooks in members.items():
+        is_amount = kind is Decimal and isinstance(value, int)
+        if is_amount or (kind in ABSTRACT_CONTAINERS and isinstance(value, kind)):
+            return hooks.write(value)
+    return unwritable(value, expected)
 
 
 def _member(annotation: Annotation, converter: HookConverter) -> tuple[type, Hooks]:
@@ -268,10 +294,11 @@ def _member(annotation: Annotation, converter: HookConverter) -> tuple[type, Hoo
             raise ConversionError(f"{_VALUE} is missing")
         return read(raw[_VALUE], annotation)
 
+    concrete = concrete_origin(kind)
     return kind, Hooks(
-        lambda value: _with_value(kind, write(value)),
+        lambda value: _with_value(concrete, write(value)),
         read_value,
-        lambda definitions: _value_schema(kind, describe(definitions)),
+        lambda definitions: _value_schema(concrete, describe(definitions)),
     )
 
 

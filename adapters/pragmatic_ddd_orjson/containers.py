@@ -1,7 +1,7 @@
-"""Hooks for list, tuple, set, frozenset, dict and untyped JSON values."""
+"""Hooks for list, tuple, set, frozenset, dict, Sequence, Mapping and untyped JSON values."""
 
 import typing
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from operator import eq
 from typing import Any
 
@@ -14,14 +14,27 @@ from pragmatic_ddd_orjson.hooks import (
     HookConverter,
     Hooks,
     Write,
-    exact_hooks,
+    collection_hooks,
     origin_of,
     unexpected,
+    unwritable,
+    write_if_equal,
 )
 from pragmatic_ddd_orjson.scalars import SCALARS
 from pragmatic_ddd_orjson.schemas import Definitions, Schema, fixed
 
 CONTAINERS = (list, tuple, set, frozenset, dict)
+# The class in which the items of each are read.
+ABSTRACT_CONTAINERS: dict[Annotation, type] = {Sequence: list, Mapping: dict}
+
+# str() would return the name of a member of Colour(str, Enum).
+_TO_JSON_TYPE: dict[type, Write] = {
+    str: str.__str__,
+    int: int,
+    float: float,
+    list: list,
+    dict: dict,
+}
 
 
 @attrs.frozen
@@ -31,9 +44,19 @@ class Key:
     annotation: Annotation
 
 
+def concrete_origin(annotation: Annotation) -> Annotation:
+    """Like ``origin_of``, but return ``list`` for a ``Sequence`` and ``dict`` for a ``Mapping``."""
+    origin = origin_of(annotation)
+    return ABSTRACT_CONTAINERS.get(origin, origin) if isinstance(origin, type) else origin
+
+
 def container_hooks(annotation: Annotation, converter: HookConverter) -> Hooks:
     """Return the hooks for a container type such as ``list[int]`` or ``dict[str, int]``."""
     kind, arguments = origin_of(annotation), typing.get_args(annotation)
+    if kind is Sequence:
+        return _sequence_hooks(_items_hooks(converter, list, arguments[0] if arguments else Any))
+    if kind is Mapping:
+        return _mapping_hooks(_dict_hooks(converter, *(arguments or (str, Any))))
     if kind is dict:
         return _dict_hooks(converter, *(arguments or (str, Any)))
     if kind is tuple and annotation is not tuple and arguments[1:] != (Ellipsis,):
@@ -47,6 +70,27 @@ def checked_hooks(annotation: Annotation, converter: HookConverter, segment: str
         return converter.hooks(annotation)
     except ConversionError as error:
         raise error.at(segment)  # noqa: B904  # re-raises the same error
+
+
+def _sequence_hooks(of_list: Hooks) -> Hooks:
+    def write(value: object) -> object:
+        # Text is a sequence too, but would arrive as a list of characters.
+        if not isinstance(value, Sequence) or isinstance(value, str | bytes | bytearray):
+            return unwritable(value, "a sequence, such as a list or a tuple")
+        return of_list.write(list(value))
+
+    return of_list._replace(write=write)
+
+
+def _mapping_hooks(of_dict: Hooks) -> Hooks:
+    def write(value: object) -> object:
+        if isinstance(value, dict):
+            return of_dict.write(value)
+        if isinstance(value, Mapping) and len(entries := dict(value)) == len(value):
+            return of_dict.write(entries)
+        return unwritable(value, "a mapping with one value for each key")
+
+    return of_dict._replace(write=write)
 
 
 def _items_hooks(converter: HookConverter, kind: type[Any], item: Annotation) -> Hooks:
@@ -69,7 +113,7 @@ def _items_hooks(converter: HookConverter, kind: type[Any], item: Annotation) ->
     def describe(definitions: Definitions) -> Schema:
         return {"type": "array", "items": describe_item(definitions)}
 
-    return exact_hooks(kind, write, list, read, describe)
+    return collection_hooks(kind, write, list, read, describe)
 
 
 def _written_items(results: Iterable[object]) -> list[object] | ConversionError:
@@ -105,7 +149,7 @@ def _fixed_tuple_hooks(converter: HookConverter, items: tuple[Annotation, ...]) 
         row = {"items": [part.describe(definitions) for part in parts]} if parts else {}
         return {"type": "array", **row, "minItems": len(parts), "maxItems": len(parts)}
 
-    return exact_hooks(tuple, write, list, read, describe)
+    return collection_hooks(tuple, write, list, read, describe)
 
 
 def _dict_hooks(converter: HookConverter, key: Annotation, item: Annotation) -> Hooks:
@@ -129,7 +173,7 @@ def _dict_hooks(converter: HookConverter, key: Annotation, item: Annotation) -> 
             "additionalProperties": describe_item(definitions),
         }
 
-    return exact_hooks(
+    return collection_hooks(
         dict, lambda value: _entries(value, write_key, write_item), dict, read, describe
     )
 
@@ -168,10 +212,12 @@ def _write_plain(value: Any) -> object:  # noqa: ANN401  # any value
         return SCALARS[kind].write(value)
     if kind is int and -(2**63) <= value < 2**64:
         return value
+    for base, convert in _TO_JSON_TYPE.items():
+        if kind is not base and isinstance(value, base):
+            return write_if_equal(value, base, convert, _write_plain)
     return unexpected(value, "a plain JSON value (annotate the field to use other types)")
 
 
-# Untyped fields accept only the exact JSON types, not their subclasses.
 PLAIN: dict[Any, Hooks] = dict.fromkeys(
     (Any, object), Hooks(_write_plain, lambda raw, _: raw, fixed())
 )

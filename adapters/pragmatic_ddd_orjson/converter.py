@@ -21,8 +21,21 @@ from pragmatic_ddd.domain.typed_ids import (
     id_class,
 )
 from pragmatic_ddd.ports.serialization import ValueCodec
-from pragmatic_ddd_orjson.classes import class_hooks, has_fields, has_hidden_field, union_hooks
-from pragmatic_ddd_orjson.containers import CONTAINERS, PLAIN, Key, container_hooks
+from pragmatic_ddd_orjson.classes import (
+    class_hooks,
+    has_fields,
+    has_hidden_field,
+    types_in,
+    union_hooks,
+)
+from pragmatic_ddd_orjson.containers import (
+    ABSTRACT_CONTAINERS,
+    CONTAINERS,
+    PLAIN,
+    Key,
+    concrete_origin,
+    container_hooks,
+)
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
     ConversionError,
@@ -173,9 +186,20 @@ class ValueCodecs(HookConverter):
             return union_hooks(arguments, self)
         if owner is typing.Literal:
             return literal_hooks(arguments)
-        if owner in CONTAINERS:
-            return container_hooks(annotation, self)
+        if concrete_origin(annotation) in CONTAINERS:
+            return self._container(annotation, owner)
         return _typed_id(owner) or _named(annotation, self._class(annotation, owner))
+
+    def _container(self, annotation: Annotation, owner: type) -> Hooks:
+        hooks = container_hooks(annotation, self)
+        if owner in (set, frozenset):
+            for part in types_in(annotation, list(self.scalar_types)):
+                if origin_of(part) in list(ABSTRACT_CONTAINERS):
+                    raise ConversionError(
+                        f"{part!r} is read as a {concrete_origin(part).__name__}, which cannot be "
+                        "in a set: annotate it as a tuple"
+                    )
+        return hooks
 
     def _key(self, annotation: Annotation) -> Hooks:
         if annotation in self._keys:

@@ -6,6 +6,7 @@ error and adds its part of the path, so rejecting a value costs no more than acc
 
 import abc
 import datetime as dt
+import operator
 import reprlib
 import typing
 from collections.abc import Callable, Mapping
@@ -59,18 +60,41 @@ class HookConverter(Converter, abc.ABC):
         """Return the hooks for an annotation, or raise ``ConversionError``."""
 
 
-def exact_hooks(kind: type, write: Write, raw_kind: type, read: Read, describe: Describe) -> Hooks:
-    """Return hooks that accept only values of exactly ``kind`` and JSON of ``raw_kind``."""
+def collection_hooks(
+    kind: type, write: Write, raw_kind: type, read: Read, describe: Describe
+) -> Hooks:
+    """Return hooks that accept only instances of ``kind``, and JSON of ``raw_kind``."""
 
-    def write_exact(value: object) -> object:
-        return write(value) if type(value) is kind else unexpected(value, kind.__name__)
+    def write_checked(value: object) -> object:
+        return write(value) if type(value) is kind else write_if_equal(value, kind, kind, write)
 
-    def read_exact(raw: object, annotation: object) -> object:
+    def read_checked(raw: object, annotation: object) -> object:
         if type(raw) is raw_kind:
             return read(raw, annotation)
         raise unexpected(raw, kind.__name__)
 
-    return Hooks(write_exact, read_exact, describe)
+    return Hooks(write_checked, read_checked, describe)
+
+
+def write_if_equal(
+    value: object,
+    kind: type,
+    read_back: Callable[[Any], object],
+    write: Write,
+    equal: Callable[[Any, Any], bool] = operator.eq,
+) -> object:
+    """Write an instance of a subclass as its declared class, if it then reads back equal.
+
+    Args:
+        value: Any value.
+        kind: The declared class.
+        read_back: Returns what a reader would get for an instance.
+        write: Writes that result.
+        equal: Compares that result with the instance.
+    """
+    if isinstance(value, kind) and equal(restored := read_back(value), value):
+        return write(restored)
+    return unwritable(value, kind.__name__)
 
 
 class ConversionError(Exception):
@@ -101,6 +125,12 @@ class ConversionError(Exception):
         self._redacted_path = f"[...]{self._redacted_path}"
         return self
 
+    def with_remedy(self, remedy: str) -> Self:
+        """Append a text that quotes no value to the reason."""
+        self.reason += remedy
+        self._redacted_reason += remedy
+        return self
+
     def redacted(self) -> "ConversionError":
         """Return the error without values, dict keys or chained exceptions."""
         return ConversionError(self._redacted_reason, self._redacted_path)
@@ -114,6 +144,12 @@ class Entries(dict[Any, Any]):
 
 class Tagged(dict[str, Any]):
     """A tagged union value. The wrapper is omitted from error paths."""
+
+
+def unwritable(value: object, expected: str) -> ConversionError:
+    """Return the error, with its remedy, for a value that would not read back equal."""
+    remedy = ": convert the value, or change the field's annotation"
+    return unexpected(value, expected).with_remedy(remedy)
 
 
 def unexpected(value: object, expected: str) -> ConversionError:

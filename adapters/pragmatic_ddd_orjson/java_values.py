@@ -24,7 +24,7 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd.ports.foreign_message import parse_json
 from pragmatic_ddd_orjson.classes import fields_of, has_fields
-from pragmatic_ddd_orjson.containers import CONTAINERS, Key
+from pragmatic_ddd_orjson.containers import CONTAINERS, Key, concrete_origin
 from pragmatic_ddd_orjson.converter import ValueCodecs
 from pragmatic_ddd_orjson.hooks import Annotation, ConversionError, origin_of, unexpected, unwrap
 from pragmatic_ddd_orjson.members import Member, is_typed_dict, members_of
@@ -233,7 +233,7 @@ def _is_similar(field: str, member: str) -> bool:
 
 def _items(raw: Json, kind: Annotation, convert: _Convert) -> Json:
     """Convert the contents of an array or a map, and return any other value unchanged."""
-    owner = origin_of(kind)
+    owner = concrete_origin(kind)
     arguments = typing.get_args(kind) if owner in CONTAINERS else ()
     if type(raw) is list:
         is_fixed = owner is tuple and Ellipsis not in arguments and len(arguments) == len(raw)

@@ -11,6 +11,11 @@ import typing
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from pragmatic_ddd.domain.constructor_check import (
+    ConstructorProblem,
+    is_read_here,
+    warn_of_constructor,
+)
 from pragmatic_ddd.domain.model import has_attrs_fields, is_pydantic_model
 from pragmatic_ddd_orjson.containers import checked_hooks
 from pragmatic_ddd_orjson.hooks import (
@@ -18,7 +23,7 @@ from pragmatic_ddd_orjson.hooks import (
     ConversionError,
     HookConverter,
     Hooks,
-    exact_hooks,
+    collection_hooks,
     origin_of,
     type_arguments,
     type_hints,
@@ -28,6 +33,8 @@ from pragmatic_ddd_orjson.hooks import (
 from pragmatic_ddd_orjson.job_payloads import UNSET, in_job_payload
 from pragmatic_ddd_orjson.scalars import text_hooks
 from pragmatic_ddd_orjson.schemas import OMITTABLE, Definitions, Schema, object_schema
+
+_VALIDATOR_REMEDY = "; it would fail when it is read: make the validators accept the stored values"
 
 
 class Member(NamedTuple):
@@ -77,7 +84,7 @@ def typed_dict_hooks(annotation: Annotation, converter: HookConverter) -> Hooks:
         omittable = [member.name for member in members if not member.is_required]
         return describe_members(definitions) | ({OMITTABLE: omittable} if omittable else {})
 
-    return exact_hooks(dict, write, dict, read_members, describe)
+    return collection_hooks(dict, write, dict, read_members, describe)
 
 
 def model_hooks(model: Annotation, converter: HookConverter) -> Hooks:
@@ -101,10 +108,7 @@ def model_hooks(model: Annotation, converter: HookConverter) -> Hooks:
             return written
         if in_job_payload.get() and (unset := values.keys() - value.model_fields_set):
             written[UNSET] = sorted(unset)
-        try:
-            return _difference(value, _validated(model, values)) or written
-        except ConversionError as error:
-            return error
+        return _validation_error(value, values) or written
 
     def read(raw: Mapping[str, object], kind: object) -> object:
         # Unset values are read too: a default can come from a factory, or be changed in place.
@@ -114,6 +118,23 @@ def model_hooks(model: Annotation, converter: HookConverter) -> Hooks:
         return value
 
     return Hooks(write, read, describe)
+
+
+def _validation_error(value: object, values: dict[str, Any]) -> ConversionError | None:
+    """Return the error for a model that its validators would change or reject."""
+    # Copied, because a validator that changes a list in place would hide the difference.
+    copies = {name: item.copy() for name, item in values.items() if type(item) in (list, dict, set)}
+    try:
+        difference = _difference(value, _validated(type(value), values | copies))
+    except ConversionError as error:
+        return error.with_remedy(_VALIDATOR_REMEDY)
+    if difference is None or is_read_here.get() or in_job_payload.get():
+        return difference
+    field = difference.path.removeprefix(".")
+    if field in copies and copies[field] != values[field]:  # released programs may publish it
+        warn_of_constructor(type(value), ConstructorProblem(field, difference.reason))
+        return None
+    return difference
 
 
 def _unset_names(raw: object) -> list[str]:

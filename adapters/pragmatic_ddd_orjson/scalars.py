@@ -11,8 +11,8 @@ Scalars are written as follows::
     UUID                36 characters
     bytes               base64
 
-Database drivers and time-freezing libraries subclass Decimal, UUID and the date and time types.
-Such a value is accepted if it round-trips to an equal value, and is read back as the annotated
+Enums, database drivers and time-freezing libraries subclass these types. An instance of such a
+subclass is accepted if it round-trips to an equal value, and is read back as the annotated
 class. An aware datetime is read back with a fixed offset instead of its named zone. It is the same
 instant, although ``==`` is false for times that a DST transition repeats or skips.
 """
@@ -34,7 +34,13 @@ from pragmatic_ddd.domain.typed_ids import (
     IdClass,
     id_text,
 )
-from pragmatic_ddd_orjson.hooks import ConversionError, Hooks, unexpected
+from pragmatic_ddd_orjson.hooks import (
+    ConversionError,
+    Hooks,
+    unexpected,
+    unwritable,
+    write_if_equal,
+)
 from pragmatic_ddd_orjson.job_payloads import in_job_payload
 from pragmatic_ddd_orjson.schemas import BITS, MEMBERS, Definitions, Schema, fixed
 
@@ -68,13 +74,17 @@ def text_hooks(
 
     def write_text(value: object) -> object:
         if not isinstance(value, kind):
-            return unexpected(value, kind.__name__)
+            if kind is Decimal and _is_integer(value):  # such as the sum of no amounts
+                return write_if_equal(value, int, Decimal, write_text)
+            return unwritable(value, kind.__name__)
         try:
             text = write(value)
-            is_exact = type(value) is kind or equal(read(text), value)
+            return text if type(value) is kind else checked_text(value, text)
         except (ValueError, ArithmeticError) as error:
             return ConversionError(str(error), redacted=invalid)
-        return text if is_exact else unexpected(value, kind.__name__)
+
+    def checked_text(value: object, text: str) -> object:
+        return write_if_equal(value, kind, lambda _: read(text), lambda _: text, equal)
 
     def read_text(raw: object, _: object) -> object:
         if type(raw) is not str:
@@ -92,7 +102,7 @@ def text_hooks(
 
 def _exact_hooks(kind: type) -> Hooks:
     def write(value: object) -> object:
-        return value if type(value) is kind else unexpected(value, kind.__name__)
+        return value if type(value) is kind else unwritable(value, kind.__name__)
 
     def read(raw: object, _: object) -> object:
         if type(raw) is kind:
@@ -133,24 +143,28 @@ def _write_str(value: object) -> object:
     if type(value) is str:
         return value
     is_typed_id = isinstance(value, str) and not isinstance(value, enum.Enum)
-    return id_text(value) if is_typed_id else unexpected(value, "str")
+    return id_text(value) if is_typed_id else write_if_equal(value, str, id_text, _write_str)
 
 
 def _write_int(value: object) -> object:
     if type(value) is int and -_MAX_SAFE_INTEGER <= value <= _MAX_SAFE_INTEGER:
         return value
-    if (
-        type(value) not in (int, bool)
-        and isinstance(value, int)
-        and not isinstance(value, enum.Enum)
-    ):
-        return _write_int(int(value))  # a typed id
-    return _write_digits(value)
+    if type(value) is int or not isinstance(value, int) or type(value) is bool:
+        return _write_digits(value)
+    if isinstance(value, enum.Enum):
+        return write_if_equal(value, int, int, _write_int)
+    return _write_int(int(value))  # a typed id, which need not equal its number
+
+
+def _is_integer(value: object) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool)
 
 
 def _write_digits(value: object) -> object:
+    if type(value) is bool:
+        return unwritable(value, "int")
     if type(value) is not int:
-        return unexpected(value, "int")
+        return write_if_equal(value, int, int, _write_digits)
     try:
         return str(value)
     except ValueError as error:  # thousands of digits
@@ -170,8 +184,12 @@ def _read_int(raw: object, _: object, expected: str = "int") -> int:
 
 
 def _write_float(value: object) -> object:
-    if type(value) is not float:  # type checkers accept an int, which stays an int
-        return _write_int(value) if type(value) is int else unexpected(value, "float")
+    if type(value) is not float:
+        if type(value) is int:  # type checkers accept an int, which stays an int
+            return _write_int(value)
+        if _is_integer(value):
+            return write_if_equal(value, int, int, _write_int)
+        return write_if_equal(value, float, float, _write_float)
     return (
         value if math.isfinite(value) else ConversionError(f"expected a finite float, got {value}")
     )
@@ -302,7 +320,7 @@ def _choice_hooks(encoded: dict[tuple[type, object], object], name: str) -> Hook
         try:
             return encoded[type(value), value]
         except (KeyError, TypeError):  # a list or a dict has no hash
-            return unexpected(value, name)
+            return unwritable(value, name)
 
     def read(raw: object, _: object) -> object:
         try:
@@ -325,7 +343,7 @@ def _flag_hooks(kind: type[enum.Flag]) -> Hooks:
         return (
             number.write(value.value)
             if isinstance(value, kind)
-            else unexpected(value, kind.__name__)
+            else unwritable(value, kind.__name__)
         )
 
     def read(raw: object, _: object) -> object:

@@ -24,7 +24,7 @@ _OUT_OF_MEMORY = re.compile(r"\bmemory\b")
 
 @attrs.frozen
 class OrjsonEventSerializer:
-    """Serializes events as JSON, preserving values and types exactly.
+    """Serializes events as JSON, from which each value reads back equal, as its declared type.
 
     A value that would not round-trip is rejected with an error that names the field. The payload is
     a JSON object with members in field order. When deserializing, unknown members are ignored and

@@ -7,6 +7,7 @@ import enum
 import functools
 import operator
 import pickle
+import types
 import uuid
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -61,10 +62,12 @@ def _snapshot(value: object, memo: _Memo) -> Any:  # noqa: ANN401  # same type a
 def _copier(kind: type[Any]) -> _Copier | None:
     if kind in (list, set, tuple, frozenset):
         return _copy_items
-    if kind is dict:
-        return lambda entries, memo: {key: _snapshot(item, memo) for key, item in entries.items()}
+    if kind in (dict, types.MappingProxyType):
+        return _copy_entries
     if not _overrides(kind, "__eq__") or issubclass(kind, enum.Enum) or is_entity_class(kind):
         return None
+    if issubclass(kind, tuple) and hasattr(kind, "_make"):
+        return _copy_named_tuple
     is_hashable = issubclass(kind, Hashable)
     is_frozen = is_hashable and _overrides(kind, "__setattr__")
     if attrs.has(kind):
@@ -87,6 +90,16 @@ def _copy_items(items: Any, memo: _Memo) -> object:  # noqa: ANN401  # a built-i
     if isinstance(items, tuple | frozenset) and all(map(operator.is_, items, copies)):
         return items
     return type(items)(copies)
+
+
+def _copy_entries(entries: Mapping[object, object], memo: _Memo) -> object:
+    copies = {key: _snapshot(item, memo) for key, item in entries.items()}
+    return copies if type(entries) is dict else types.MappingProxyType(copies)
+
+
+def _copy_named_tuple(row: Any, memo: _Memo) -> object:  # noqa: ANN401  # a named tuple
+    copies = [_snapshot(item, memo) for item in row]
+    return row if all(map(operator.is_, row, copies)) else row._make(copies)
 
 
 def _fields_copier(names: list[str], *, is_frozen: bool) -> _Copier:

@@ -26,7 +26,7 @@ class IEventSerializer(Protocol):
         """Return the event as UTF-8 JSON without NUL bytes; it need not be registered.
 
         Raises:
-            EventSerializationError: A value would not round-trip with the same value and type. The
+            EventSerializationError: A value would not read back equal, as its declared type. The
                 error names the event and the field.
         """
 
@@ -77,7 +77,7 @@ class ValueCodec(Generic[T]):
         kind: The class of the values, or an annotation such as ``tuple[Money, ...]``.
         to_json: Converts a value to a string, number, boolean, ``None``, or a list or dict of
             these. Raises ``ValueError`` if the conversion would be lossy.
-        from_json: Converts that data back to an equal value of the same type. Raises ``ValueError``
+        from_json: Converts that data back to an equal value of that class. Raises ``ValueError``
             if the data is invalid.
     """
 

@@ -1,11 +1,12 @@
 """An event encoding that rejects, before the commit, an event that could not be delivered."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 import attrs
 
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain.constructor_check import is_read_here
 from pragmatic_ddd.errors import EventSerializationError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
@@ -18,11 +19,13 @@ class ApplicationEncoding(EventEncoding):
 
     Attributes:
         event_names: The stable names of the application's events.
+        subscribed: The classes that its subscribers take. It grows as they are declared.
         size_remedy: How to send a larger event.
         check: Raises ``EventSerializationError`` for a message that cannot be sent.
     """
 
     event_names: frozenset[str]
+    subscribed: Container[type[DomainEvent]] = attrs.field(default=(), eq=False)
     size_remedy: str
     check: Callable[[OutboxMessage], None] | None = None
 
@@ -31,7 +34,11 @@ class ApplicationEncoding(EventEncoding):
         if event.event_type not in self.event_names:
             reason = unlisted_event_advice(type(event))
             raise EventSerializationError(event.event_type, "", reason)
-        message = super().encode(event, aggregate_type=aggregate_type)
+        token = is_read_here.set(type(event) in self.subscribed)
+        try:
+            message = super().encode(event, aggregate_type=aggregate_type)
+        finally:
+            is_read_here.reset(token)
         if self.check is not None:
             self.check(message)
         return message

@@ -12,8 +12,8 @@ from typing import Any
 import attrs
 from attrs import validators
 
-from pragmatic_ddd_orjson.containers import CONTAINERS
-from pragmatic_ddd_orjson.hooks import Annotation, is_type_alias, origin_of
+from pragmatic_ddd_orjson.containers import CONTAINERS, concrete_origin
+from pragmatic_ddd_orjson.hooks import Annotation, is_type_alias
 
 # Limits by pydantic's name for them. A prefix such as "items." selects a collection's contents.
 Constraints = dict[str, Any]
@@ -50,7 +50,7 @@ def pydantic_constraints(owner: Annotation, field: Annotation) -> Constraints:
     of_strings |= _constraint("max_length", config.get("str_max_length"))
 
     def of_type(hint: Annotation, aliases: tuple[Annotation, ...]) -> Constraints:
-        origin = origin_of(hint)
+        origin = concrete_origin(hint)
         arguments = typing.get_args(hint)
         if origin is typing.Annotated:
             return of_type(arguments[0], aliases) | _of_metadata(arguments[1:])

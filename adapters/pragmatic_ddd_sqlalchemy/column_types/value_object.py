@@ -13,13 +13,14 @@ not used because it never equals a string, and MariaDB's is an alias for text.
 import enum
 import json
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.domain.constructor_check import is_read_here
 from pragmatic_ddd.domain.invariants import check_declarations
 from pragmatic_ddd.ports.serialization import ValueCodec
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
@@ -95,10 +96,13 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
         return "json_document()"
 
     def _to_json(self, value: T, dialect: sa.Dialect) -> object:
+        token = is_read_here.set(True)
         try:
             written = self.codec.to_json(value)
         except ValueError as error:
             raise self._invalid(str(error)) from error
+        finally:
+            is_read_here.reset(token)
         problem = next(_problems(written, in_jsonb=columns_of(dialect).has_jsonb), None)
         if problem is not None:
             raise self._invalid(problem)
@@ -120,12 +124,13 @@ def _check_value_type(kind: Any) -> None:  # noqa: ANN401  # as above
     owner = typing.get_origin(kind) or kind
     if owner in (Any, object) or isinstance(owner, enum.EnumType):  # plain JSON, or singletons
         return
-    if getattr(owner, "__hash__", None) is None and owner not in (list, set, dict):
+    is_collection = owner in (list, set, dict, Sequence, Mapping)
+    if getattr(owner, "__hash__", None) is None and not is_collection:
         raise TypeError(
             f"codec: {_name(kind)} is mutable: make it frozen, as with @attrs.frozen or "
             "@dataclass(frozen=True)"
         )
-    if getattr(owner, "__eq__", None) is object.__eq__:
+    if getattr(owner, "__eq__", None) is object.__eq__ and not is_collection:
         raise TypeError(f"codec: {_name(kind)} does not compare by value: use @attrs.frozen")
     if isinstance(owner, type):
         check_declarations(owner)

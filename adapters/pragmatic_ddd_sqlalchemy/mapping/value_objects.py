@@ -12,6 +12,9 @@ import sqlalchemy as sa
 from sqlalchemy.ext.hybrid import Comparator, hybrid_property
 from sqlalchemy.sql import operators
 
+from pragmatic_ddd.domain.constructor_check import Fields, check_constructor, has_custom_constructor
+from pragmatic_ddd.domain.constructors import copy_of_default
+
 
 @attrs.frozen
 class ValueLayout:
@@ -30,6 +33,10 @@ class ValueLayout:
     is_optional: bool
     parts: Mapping[str, "str | ValueLayout"]
     arguments: Mapping[str, str]
+    _needs_check: bool = attrs.field(
+        init=False,
+        default=attrs.Factory(lambda self: has_custom_constructor(self.kind), takes_self=True),
+    )
 
     def attribute_names(self) -> Iterator[str]:
         """Yield the column attributes, including those of nested values."""
@@ -66,6 +73,42 @@ class ValueLayout:
             )
         return stored
 
+    def check_constructors(self, value: object) -> None:
+        """Raise ``ValueError`` if ``read`` would change or reject a value, at any depth."""
+        if value is None:
+            return
+        for field, part in self.parts.items():
+            if not isinstance(part, str):
+                part.check_constructors(getattr(value, field))
+        if self._needs_check:
+            fields = {field: getattr(value, field) for field in self.parts}
+            if problem := check_constructor(self.kind, fields, self._changes, rejects=True):
+                place = f"{self.path}.{problem.field}".removesuffix(".")
+                raise ValueError(f"{place}: {problem.reason}") from problem.cause
+
+    def _changes(self, fields: Fields) -> Fields:
+        # Copied, because a constructor may change a list in place.
+        arguments = {self.arguments[field]: copy_of_default(fields[field]) for field in fields}
+        rebuilt = self.kind(**arguments)
+        changes = {}
+        for field, part in self.parts.items():
+            kept = getattr(rebuilt, field)
+            if _differs_when_stored(part, fields[field], kept):
+                changes[field] = kept
+        return changes
+
+
+def _differs_when_stored(part: str | ValueLayout, given: object, kept: object) -> bool:
+    if given is kept:
+        return False
+    if not isinstance(part, str):
+        given = part.flatten(given)
+        kept = part.flatten(kept)
+    try:
+        return bool(given != kept)
+    except (TypeError, ValueError):  # an array in a custom column has no truth value
+        return False
+
 
 def value_attribute(name: str, layout: ValueLayout) -> hybrid_property[Any]:
     """Return the descriptor for an entity's field."""
@@ -74,7 +117,9 @@ def value_attribute(name: str, layout: ValueLayout) -> hybrid_property[Any]:
         return layout.read(entity)
 
     def write(entity: object, value: object) -> None:
-        for attribute, content in layout.flatten(value).items():
+        stored = layout.flatten(value)
+        layout.check_constructors(value)
+        for attribute, content in stored.items():
             setattr(entity, attribute, content)
 
     def compare(cls: object) -> Comparator[Any]:

@@ -1,7 +1,7 @@
 import dataclasses
 import datetime as dt
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, MutableMapping
 from typing import Any
 
 import attrs
@@ -146,8 +146,8 @@ class Deep:
         (complex, "value"),
         (type, "value"),
         (Order, "value"),
-        (Sequence[int], "value"),
-        (Mapping[str, int], "value"),
+        (Iterable[int], "value"),
+        (MutableMapping[str, int], "value"),
         (list[Base], "value"),
         (dict[tuple[int, int], str], "value"),
         (dict[float, str], "value"),
