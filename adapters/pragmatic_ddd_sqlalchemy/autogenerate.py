@@ -10,7 +10,8 @@ Alembic ignores ``ddl_if`` and ``after_create``, which give the outbox partial i
 databases and generated columns on others. This module hides those objects from the comparison, and
 writes both forms into the revision that creates the outbox, so that it runs on every database.
 
-It also keeps Alembic from reporting that an existing ``Versioned`` column has no server default.
+It also keeps Alembic from reporting that an existing ``Versioned`` column has no server default,
+and warns when the amounts in a SQLite column need rescaling.
 """
 
 import functools
@@ -24,6 +25,9 @@ from alembic.autogenerate.api import AutogenContext
 from alembic.operations import Operations, ops
 from sqlalchemy.dialects import mysql
 
+from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
+from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
 from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     GENERATED,
     GENERATED_KEYS,
@@ -38,6 +42,7 @@ from pragmatic_ddd_sqlalchemy.versioned import OPTIONAL_DEFAULT
 
 # The logging configuration in alembic.ini disables all existing loggers but Alembic's.
 _logger = logging.getLogger("alembic.autogenerate.pragmatic_ddd")
+_misuse = MisuseLog(_logger.name)
 
 _COLUMN_TYPES = "pragmatic_ddd_sqlalchemy.column_types"
 _GENERATED_TYPES: dict[str, sa.types.TypeEngine[Any]] = {
@@ -247,6 +252,26 @@ def _assume_optional_default(item: object, live: object) -> None:
         live.server_default = sa.DefaultClause(sa.text("1"))
 
 
+def _warn_of_unscaled_amounts(dialect: sa.Dialect, item: object, live: object) -> None:
+    """Warn if a column becomes a scaled integer, because Alembic copies its values unchanged."""
+    if not isinstance(item, sa.Column) or not isinstance(live, sa.Column):
+        return
+    if columns_of(dialect).has_exact_decimals or isinstance(live.type, sa.BigInteger):
+        return
+    target = item.type.dialect_impl(dialect)
+    if isinstance(target, ExactDecimalType) and target.scale:
+        table = dialect.identifier_preparer.format_table(live.table)
+        column = dialect.identifier_preparer.quote(live.name)
+        factor = 10**target.scale
+        statement = f"UPDATE {table} SET {column} = CAST(ROUND({column} * {factor}) AS INTEGER)"  # noqa: S608  # quoted, and only shown
+        _misuse.always("unscaled-amounts").warn(
+            "%s.%s changes to %r, which SQLite stores as a scaled integer, so its amounts would be "
+            "divided by %d. Unless they are already scaled, run this before the type changes, on "
+            "SQLite only: op.execute(%r)",
+            *(table, column, target, factor, statement),
+        )
+
+
 def _hiding(run_filters: Callable[..., bool]) -> Callable[..., bool]:
     @functools.wraps(run_filters)
     def run(  # noqa: PLR0917  # Alembic's signature
@@ -262,6 +287,7 @@ def _hiding(run_filters: Callable[..., bool]) -> Callable[..., bool]:
             return False
         if not run_filters(self, object_, name, type_, reflected, compare_to):
             return False
+        _warn_of_unscaled_amounts(self.dialect, object_, compare_to)
         is_removed = reflected and compare_to is None
         return not (is_removed and _is_kept(object_))
 
