@@ -65,7 +65,8 @@ from pragmatic_ddd_rocketmq.selection import (
     started_producer,
 )
 from pragmatic_ddd_rocketmq.sender import BuiltinSender
-from pragmatic_ddd_rocketmq.topology import Routes
+from pragmatic_ddd_rocketmq.topic_guard import NativeTopicGuard, receipt_of
+from pragmatic_ddd_rocketmq.topology import Routes, background_client
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck, delay_findings
 from pragmatic_ddd_rocketmq_remoting.events import PROPERTIES
@@ -127,6 +128,7 @@ class RocketMqEventManager(ConfiguredEventManager):
     _consumer: BuiltinConsumer | NativeConsumer | None = attrs.field(default=None, init=False)
     _access: ConsumerAccess | None = attrs.field(default=None, init=False)
     _routes: Routes | None = attrs.field(default=None, init=False)
+    _native_guard: NativeTopicGuard = attrs.field(init=False, repr=False)
     _health: ClusterHealth = attrs.field(factory=ClusterHealth, init=False)
 
     @property
@@ -197,7 +199,7 @@ class RocketMqEventManager(ConfiguredEventManager):
         for (index, messages), own in zip(valid.items(), responses, strict=True):
             topic, first_id = messages[0].topic, runs[index][0].message_id
             results[index] = [
-                _receipt(one, topic)
+                receipt_of(one, topic)
                 if isinstance(one, SendReceipt)
                 else translated(one, first_id, topic)
                 for one in own
@@ -320,7 +322,7 @@ class RocketMqEventManager(ConfiguredEventManager):
             raise self._unavailable(message, topic)
         if isinstance(self._producer, BuiltinSender):  # it tracks the brokers' health itself
             try:
-                return _receipt(self._producer.send(sent), topic)
+                return receipt_of(self._producer.send(sent), topic)
             except (RejectedMessageError, NotSentError, NotConfirmedError) as error:
                 raise translated(error, message.message_id, topic) from error
         broker = self._routes.broker_of(topic, message.aggregate_id)
@@ -328,6 +330,7 @@ class RocketMqEventManager(ConfiguredEventManager):
             reason = f"not sent, because broker {broker} has not confirmed recent messages"
             raise PartitionUnavailableError(message.message_id, topic, reason)
         try:
+            self._native_guard.check(sent)
             receipt = self._producer.send(sent)
         except (RejectedMessageError, NotSentError, NotConfirmedError) as error:
             # The route may have arrived during the send.
@@ -336,8 +339,9 @@ class RocketMqEventManager(ConfiguredEventManager):
                 reason = f"broker {broker}: {error}"
                 raise PartitionUnavailableError(message.message_id, topic, reason) from error
             raise translated(error, message.message_id, topic) from error
+        self._native_guard.confirmed_topics.add(topic)
         self._health.record_confirmation(broker)
-        return _receipt(receipt, topic)
+        return receipt_of(receipt, topic)
 
     def _result_of(self, message: OutboxMessage) -> Receipt | Exception:
         try:
@@ -380,6 +384,8 @@ class RocketMqEventManager(ConfiguredEventManager):
         library = consumer_library(self.config) if needs_library else None
         producer = started_producer(self.config)
         self._routes = Routes(self.config.name_servers, self.config.credentials, self._health)
+        lookups = background_client(self.config.name_servers, self.config.credentials)
+        self._native_guard = NativeTopicGuard(lookups, self._longest_send.total_seconds())
         self._producer = producer  # handlers may publish at once
         try:
             if library is not None or isinstance(producer, NativeProducer):
@@ -500,7 +506,3 @@ class RocketMqEventManager(ConfiguredEventManager):
                 raise SourceUnavailableError(f"cannot send a delayed copy: {error}") from error
 
         return self._consumption(group, delay=delay if level > 0 else None)
-
-
-def _receipt(receipt: SendReceipt, topic: str) -> Receipt:
-    return Receipt(f"{receipt.message_id} at offset {receipt.queue_offset} on {topic}")

@@ -7,7 +7,7 @@ aggregates to other queues. This cache keeps the broker's queues, so its aggrega
 import logging
 import math
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 
@@ -15,8 +15,10 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
+from pragmatic_ddd.application.outbox.delivery.send_context import current_send
 from pragmatic_ddd_rocketmq.errors import NoRouteError, NotSentError
 from pragmatic_ddd_rocketmq.pool import in_background
+from pragmatic_ddd_rocketmq.topic_guard import TopicGuard
 from pragmatic_ddd_rocketmq.topology import REFRESH_SECONDS, pin_misuse, warn_of_unpinned
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.protocol import NEW_TOPIC_QUEUES, TEMPLATE_TOPIC
@@ -32,6 +34,7 @@ _MIN_INTERVAL_SECONDS = 1.0
 class _Topic:
     route: Route | None = None
     exists: bool = False  # if not, the route is that of the brokers that would create it
+    approved_template: Route | None = None  # the guard decides once for each lookup
     is_stale: bool = False
     error: RemotingError | None = None
     lookup: Future[None] | None = None
@@ -50,25 +53,35 @@ class SenderRoutes:
     client: Client
     health: ClusterHealth
     _topics: dict[str, _Topic] = attrs.field(factory=dict, init=False)
+    _guard: TopicGuard = attrs.field(factory=TopicGuard, init=False)
     _misuse: MisuseLog = attrs.field(factory=pin_misuse.scoped, init=False, repr=False)
 
-    def of(self, names: Collection[str], deadline: float) -> dict[str, Route | NotSentError]:
+    def of(
+        self, aggregate_ids: Mapping[str, Collection[str]], deadline: float
+    ) -> dict[str, Route | NotSentError]:
         """Return each topic's route, or the reason why there is none.
 
         This waits for a route that is unknown or has not been used for a while, and for any route
         during an outage: until the deadline, or at most a second if any of the topics has a route.
+
+        Args:
+            aggregate_ids: For each topic, the aggregates whose events are to be sent.
+            deadline: A value of ``time.monotonic``.
         """
         # The outbox probes an outage rarely, so each probe must find a newly promoted master.
         is_outage = not self.health.has_healthy_broker()
         max_age_seconds = _MIN_INTERVAL_SECONDS if is_outage else REFRESH_SECONDS
-        topics = {name: self._refreshed(name, max_age_seconds) for name in names}
+        topics = {name: self._refreshed(name, max_age_seconds) for name in aggregate_ids}
         if any(topic.route for topic in topics.values()):
             deadline = min(deadline, time.monotonic() + _SHORT_WAIT_SECONDS)
         for topic in topics.values():
             if topic.lookup is not None and (topic.route is None or topic.is_stale or is_outage):
                 with suppress(TimeoutError):
                     topic.lookup.result(deadline - time.monotonic())
-        return {name: topic.route or self._error(name, topic) for name, topic in topics.items()}
+        return {
+            name: self._usable_route(name, topic, aggregate_ids[name])
+            for name, topic in topics.items()
+        }
 
     def refresh(self, name: str) -> None:
         """Start a lookup after a failed send, at most once per second if the topic exists."""
@@ -77,6 +90,23 @@ class SenderRoutes:
             # The topic may be created with other queues than the template's before the next
             # send. An expired route makes that send wait for its own lookup.
             topic.looked_up_at = -math.inf
+
+    def _usable_route(
+        self, name: str, topic: _Topic, aggregate_ids: Collection[str]
+    ) -> Route | NotSentError:
+        route = topic.route
+        if route is None:
+            return self._error(name, topic)
+        needs_approval = route.is_template and route is not topic.approved_template
+        if not needs_approval or (send := current_send.get()) is None:
+            return route
+        objection = self._guard.objection(name, aggregate_ids, send)
+        # The receipt may be that of another thread, which has just created the topic.
+        if objection is None or route is topic.approved_template:
+            topic.approved_template = route
+            return route
+        topic.looked_up_at = -math.inf  # the next send must notice that the broker is back
+        return objection
 
     def _refreshed(self, name: str, max_age_seconds: float) -> _Topic:
         topic = self._topics.get(name) or self._topics.setdefault(name, _Topic())
@@ -140,4 +170,4 @@ class SenderRoutes:
 def _for_new_topic(template: Route) -> Route:
     """Return the queues that brokers with ``autoCreateTopicEnable`` create on the first send."""
     queues = {name: min(count, NEW_TOPIC_QUEUES) for name, count in template.queues.items()}
-    return attrs.evolve(template, queues=queues)
+    return attrs.evolve(template, queues=queues, is_template=True)

@@ -85,6 +85,7 @@ class Route:
         down: The names of brokers without a live master. A stopped broker is known only if it has
             a live replica or the topic is pinned to it.
         read_queues: The number of readable queues by broker name, with or without a live master.
+        is_template: Whether no live broker has the topic, and these would create it.
     """
 
     queues: Mapping[str, int]
@@ -92,6 +93,7 @@ class Route:
     masters: Sequence[Broker]
     down: Sequence[str]
     read_queues: Mapping[str, int]
+    is_template: bool = False
 
     @property
     def may_hide_pin(self) -> bool:

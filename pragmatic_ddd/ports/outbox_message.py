@@ -117,7 +117,7 @@ class ClaimedMessage:
         taken_over: Whether the previous owner's lease expired. The message may already have been
             sent, or may have crashed that process.
         stored_at: When the row was stored, on the scale of ``time.monotonic()``, or ``None`` if
-            the store does not report it. Used only for metrics.
+            the store does not report it.
     """
 
     id: int

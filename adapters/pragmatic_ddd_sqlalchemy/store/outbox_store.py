@@ -61,6 +61,7 @@ from pragmatic_ddd_sqlalchemy.store.destination import DestinationRecords
 from pragmatic_ddd_sqlalchemy.store.head_start import HEAD_START_SECONDS, RetryHeadStart
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
+from pragmatic_ddd_sqlalchemy.store.latest_receipts import read_latest_receipts
 from pragmatic_ddd_sqlalchemy.store.listener import Listener
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
 from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
@@ -409,6 +410,12 @@ class SqlAlchemyOutboxStore:
             return None
         entries = self._entries(self._dialect.statements.find, {"message_id": message_id})
         return entries[0] if entries else None
+
+    def _latest_receipts(self, limit: int) -> list[str]:
+        """See ``SendContext.latest_receipts``."""
+        return self._store_transactions.read(
+            lambda connection: read_latest_receipts(connection, self.table, limit)
+        )
 
     def replay(self, message_ids: Sequence[str], *, out_of_order: bool = False) -> int:
         if replayed := self._maintenance.replay(message_ids, out_of_order=out_of_order):

@@ -27,6 +27,7 @@ from pragmatic_ddd.application.outbox.delivery.failure_classification import (
     is_user_interrupt,
 )
 from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults, Sender
+from pragmatic_ddd.application.outbox.delivery.send_context import SendContext, current_send
 from pragmatic_ddd.application.threads import StartTask, Task, start_task
 from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
 from pragmatic_ddd.ports.events import (
@@ -34,6 +35,7 @@ from pragmatic_ddd.ports.events import (
     IRunPublisher,
     IStoredEventPublisher,
 )
+from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, OutboxMessage
 
 _logger = logging.getLogger(__name__)
@@ -69,12 +71,14 @@ class LaneDelivery:
         publisher: The event manager.
         classifier: Turns its responses into results.
         monotonic: The clock that lease deadlines refer to, in seconds.
+        store: The outbox, for the ``SendContext``.
         start: Runs additional senders in other threads.
     """
 
     publisher: IStoredEventPublisher
     classifier: ResultClassifier
     monotonic: Callable[[], float] = time.monotonic
+    store: IOutboxStore | None = None
     start: StartTask = start_task
     _longest_call_seconds: float = attrs.field(init=False)
     _pipelined: "PipelinedDelivery" = attrs.field(init=False)
@@ -82,7 +86,10 @@ class LaneDelivery:
     @_pipelined.default
     def _default_pipelined(self) -> "PipelinedDelivery":
         return PipelinedDelivery(
-            publisher=self.publisher, classifier=self.classifier, monotonic=self.monotonic
+            publisher=self.publisher,
+            classifier=self.classifier,
+            monotonic=self.monotonic,
+            store=self.store,
         )
 
     @_longest_call_seconds.default
@@ -229,6 +236,7 @@ class LaneDelivery:
         response: object
         # For subscribers in this process.
         token = current_delivery.set(DeliveryState(attempt=claimed.attempts + 1))
+        send_token = current_send.set(SendContext(self.store, (claimed,), self.monotonic))
         try:
             response = self.publisher.publish_stored(claimed.message)
         except BaseException as error:
@@ -238,6 +246,7 @@ class LaneDelivery:
                 raise
             response = error
         finally:
+            current_send.reset(send_token)
             current_delivery.reset(token)
         return self.classifier.classify(claimed, response, outcome)
 
@@ -284,11 +293,13 @@ class PipelinedDelivery:
         publisher: An ``IPipelinedEventPublisher``, an ``IRunPublisher`` or both.
         classifier: Turns its responses into results.
         monotonic: The clock that lease deadlines refer to, in seconds.
+        store: The outbox, for the ``SendContext``.
     """
 
     publisher: IStoredEventPublisher
     classifier: ResultClassifier
     monotonic: Callable[[], float] = time.monotonic
+    store: IOutboxStore | None = None
     _longest_call_seconds: float = attrs.field(init=False)
 
     @_longest_call_seconds.default
@@ -348,8 +359,14 @@ class PipelinedDelivery:
         """Send up to ``limit`` messages of each lane and return the lanes that can continue."""
         sendable = [lane for lane in waiting if self._may_be_sent(lane[0], outcome)]
         runs = [self._run_of(lane, limit) for lane in sendable]
+        heads = [lane[0] for lane in sendable]
+        token = current_send.set(SendContext(self.store, heads, self.monotonic))
+        try:
+            results = self._publish(runs) if runs else []
+        finally:
+            current_send.reset(token)
         remaining = []
-        for lane, responses in zip(sendable, self._publish(runs) if runs else [], strict=True):
+        for lane, responses in zip(sendable, results, strict=True):
             for response in responses:
                 if not self._classify(lane[0], response, outcome):
                     break
@@ -423,12 +440,15 @@ def delivery_for(
     classifier: ResultClassifier,
     monotonic: Callable[[], float],
     start: StartTask,
+    store: IOutboxStore | None = None,
 ) -> BatchDelivery:
     """Choose pipelined delivery if the event manager supports it, and lane delivery otherwise."""
     if is_pipelined(publisher):
-        return PipelinedDelivery(publisher=publisher, classifier=classifier, monotonic=monotonic)
+        return PipelinedDelivery(
+            publisher=publisher, classifier=classifier, monotonic=monotonic, store=store
+        )
     return LaneDelivery(
-        publisher=publisher, classifier=classifier, monotonic=monotonic, start=start
+        publisher=publisher, classifier=classifier, monotonic=monotonic, store=store, start=start
     )
 
 

@@ -146,6 +146,7 @@ class EagerOutboxPublisher:
                 metrics=self.metrics,
                 path=PublishPath.EAGER,
             ),
+            store=self._limited_store,
             monotonic=self.monotonic,
         )
         self._reset()

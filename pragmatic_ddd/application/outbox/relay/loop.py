@@ -158,7 +158,9 @@ class OutboxRelay:
             metrics=self.metrics,
             path=PublishPath.RELAY,
         )
-        return delivery_for(self.publisher, classifier, self.monotonic, threads.start)
+        return delivery_for(
+            self.publisher, classifier, self.monotonic, threads.start, self._limited_store
+        )
 
     def run_once(self) -> RelayRound:
         """Claim one batch, send it and record the results.

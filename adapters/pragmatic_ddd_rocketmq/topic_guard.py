@@ -1,0 +1,107 @@
+"""Keeps a send from creating a topic that already exists on a stopped broker.
+
+Name servers forget a stopped broker, so its topics look new. Another broker with
+``autoCreateTopicEnable`` would create them again, and later events would overtake those on the
+stopped one. The outbox's receipts show whether a topic is new.
+"""
+
+from collections.abc import Collection
+
+import attrs
+
+from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.outbox.delivery.send_context import SendContext, current_send
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports.events import Receipt
+from pragmatic_ddd_rocketmq.errors import NoRouteError
+from pragmatic_ddd_rocketmq.messages import OutgoingMessage
+from pragmatic_ddd_rocketmq.producer import SendReceipt
+from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
+
+_misuse = MisuseLog(__name__)
+
+_RECEIPTS = 100
+_MAX_WAIT_SECONDS = 600.0  # the broker may have been replaced, and never return
+
+
+def receipt_of(receipt: SendReceipt, topic: str) -> Receipt:
+    """Return the outbox's receipt. It is a stored format, from which the guard reads the topic."""
+    return Receipt(f"{receipt.message_id} at offset {receipt.queue_offset} on {topic}")
+
+
+def _names_topic(receipt: str, topic: str) -> bool:
+    return " at offset " in receipt and receipt.endswith(f" on {topic}")
+
+
+@attrs.define(eq=False)
+class TopicGuard:
+    """Decides whether the outbox may send to a topic that has no route. Thread-safe."""
+
+    # Remembered, because other topics' receipts displace the evidence during the outage.
+    _used_topics: set[str] = attrs.field(factory=set, init=False)
+    _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
+
+    def objection(
+        self, topic: str, aggregate_ids: Collection[str], send: SendContext
+    ) -> NoRouteError | None:
+        """Return why the events of these aggregates must wait, or ``None`` to send them."""
+        if topic not in self._used_topics:
+            try:
+                receipts = send.latest_receipts(_RECEIPTS)
+            except OutboxStoreError as error:
+                return NoRouteError(
+                    f"topic {topic} has no route, and the outbox's receipts, which show whether it "
+                    f"is new, cannot be read: {error}"
+                )
+            if not any(_names_topic(receipt, topic) for receipt in receipts):
+                return None
+            self._used_topics.add(topic)
+        if send.waited_seconds(aggregate_ids) < _MAX_WAIT_SECONDS:
+            return NoRouteError(
+                f"topic {topic} has received events before, but no running broker has it: start "
+                "its broker, or run `pragmatic-ddd topics create` if that broker was replaced"
+            )
+        self._misuse.once("topic-created-again", topic, every=_MAX_WAIT_SECONDS).warn(
+            "topic %s has no route, and an event has waited ten minutes, so a broker with "
+            "autoCreateTopicEnable may now create it again. New events can overtake those on its "
+            "previous broker: if that broker returns, move the topic to one broker, or pin it",
+            topic,
+        )
+        return None
+
+
+@attrs.define(eq=False)
+class NativeTopicGuard:
+    """Looks up a route for librocketmq, which does not report that it creates a topic. Thread-safe.
+
+    Attributes:
+        client: Fetches the routes.
+        send_seconds: The longest duration of the send that follows.
+        confirmed_topics: Their routes are cached by the library, so they need no lookup.
+    """
+
+    client: Client
+    send_seconds: float
+    confirmed_topics: set[str] = attrs.field(factory=set, init=False)
+    _guard: TopicGuard = attrs.field(factory=TopicGuard, init=False)
+
+    def check(self, message: OutgoingMessage) -> None:
+        """Raise ``NoRouteError`` if the message must wait."""
+        topic = message.topic
+        if topic in self.confirmed_topics or (send := current_send.get()) is None:
+            return
+        if self._is_missing(topic):
+            objection = self._guard.objection(topic, [message.sharding_key], send)
+            # The receipt may be that of another thread, which has just created the topic.
+            if objection is not None and topic not in self.confirmed_topics:
+                raise objection
+        if send.lease_seconds() <= self.send_seconds:
+            raise NoRouteError(f"looking up topic {topic} has left too little of the lease")
+
+    def _is_missing(self, topic: str) -> bool:
+        try:
+            self.client.route(topic)
+        except RemotingError as error:
+            # The send reports unreachable name servers, without which it creates nothing.
+            return isinstance(error, UnknownTopicError)
+        return False

@@ -1,0 +1,64 @@
+"""What an event manager can learn from the outbox while it sends that outbox's messages.
+
+It is passed in a context variable, so it also reaches an event manager behind a wrapper.
+"""
+
+import time
+from abc import abstractmethod
+from collections.abc import Callable, Collection, Sequence
+from contextvars import ContextVar
+from typing import Protocol
+
+import attrs
+
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.ports.outbox import IOutboxStore
+from pragmatic_ddd.ports.outbox_message import ClaimedMessage
+
+
+class _IReceiptStore(Protocol):
+    @abstractmethod
+    def _latest_receipts(self, limit: int) -> Sequence[str]: ...
+
+
+@attrs.define(eq=False)
+class SendContext:
+    """One call from the relay or the eager publisher to the event manager.
+
+    Attributes:
+        store: The outbox that holds the messages.
+        heads: The first message of each aggregate in the call.
+        monotonic: The clock that their lease deadlines refer to, in seconds.
+    """
+
+    store: IOutboxStore | None
+    heads: Sequence[ClaimedMessage]
+    monotonic: Callable[[], float]
+
+    def latest_receipts(self, limit: int) -> Sequence[str]:
+        """Return the receipts of the latest sent rows, or none if the store cannot list them.
+
+        Raises:
+            OutboxStoreError: The database failed.
+        """
+        if not offers(self.store, _IReceiptStore):
+            return ()
+        return self.store._latest_receipts(limit)  # noqa: SLF001
+
+    def waited_seconds(self, aggregate_ids: Collection[str]) -> float:
+        """Return the age of the oldest message that the call sends for these aggregates."""
+        now = time.monotonic()
+        ages = [
+            now - head.stored_at
+            for head in self.heads
+            if head.stored_at is not None and head.message.aggregate_id in aggregate_ids
+        ]
+        return max(ages, default=0.0)
+
+    def lease_seconds(self) -> float:
+        """Return the time until the first lease expires."""
+        return min(head.deadline for head in self.heads) - self.monotonic()
+
+
+# None when the application calls the event manager itself.
+current_send: ContextVar[SendContext | None] = ContextVar("outbox_send", default=None)
