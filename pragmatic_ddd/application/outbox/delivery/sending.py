@@ -365,15 +365,28 @@ class PipelinedDelivery:
             results = self._publish(runs) if runs else []
         finally:
             current_send.reset(token)
+        return self._record_responses(sendable, results, outcome)
+
+    def _record_responses(
+        self, sent: Sequence[_Lane], results: Sequence[Sequence[object]], outcome: BatchResults
+    ) -> list[_Lane]:
+        """Classify the responses to one call, and return the lanes that can continue."""
         remaining = []
-        for lane, responses in zip(sendable, results, strict=True):
+        unavailable = []
+        for lane, responses in zip(sent, results, strict=True):
             for response in responses:
+                if isinstance(response, BrokerUnavailableError):
+                    unavailable.append((lane[0], response))
+                    break
                 if not self._classify(lane[0], response, outcome):
                     break
                 lane.popleft()
             else:
                 if lane:
                     remaining.append(lane)
+        # Last, or each receipt would end the outage, and the next error would begin another.
+        for claimed, error in unavailable:
+            self._classify(claimed, error, outcome)
         return remaining
 
     def _classify(self, claimed: ClaimedMessage, response: object, outcome: BatchResults) -> bool:

@@ -269,3 +269,19 @@ def test_a_message_whose_result_cannot_be_classified_is_postponed(
 
     assert [(failure.claimed.id, failure.counted) for failure in outcome.failed] == [(1, False)]
     assert [delivered.claimed.id for delivered in outcome.sent] == [4, 5]
+
+
+def test_a_busy_broker_causes_one_outage_for_a_batch(
+    publisher: PipelinedPublisher, delivery: PipelinedDelivery, caplog: pytest.LogCaptureFixture
+) -> None:
+    claims = [a_claim(row, of=str(row)) for row in range(1, 7)]
+    for claim in claims[::2]:
+        message_id = claim.message.message_id
+        publisher.answers[message_id] = BrokerUnavailableError(message_id, "orders", "busy")
+
+    outcome = delivery.deliver_batch(delivery.batch_of(claims, never))
+
+    assert [sent.claimed.id for sent in outcome.sent] == [2, 4, 6]
+    assert [failed.counted for failed in outcome.failed] == [False] * 3
+    assert delivery.classifier.health.is_away
+    assert caplog.text.count("cannot send") == 1
