@@ -99,6 +99,11 @@ def register_core_services(
             container.register(service, factory=once.get, scope=punq.Scope.singleton)
 
 
+def is_registered(container: punq.Container, service: type) -> bool:
+    """Return whether a service is registered, without creating it."""
+    return _Registrations(container).has(service)
+
+
 @attrs.define(eq=False)
 class _Once(Generic[ServiceT]):
     """A thread-safe lazy value. punq creates a singleton twice if it is resolved concurrently."""

@@ -29,6 +29,7 @@ from pragmatic_ddd_app.runtime.durable import DurableRuntime
 from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_app.wiring.cdc import confirmation_for, database_problem
+from pragmatic_ddd_app.wiring.ignored_parts import warn_of_ignored_parts
 from pragmatic_ddd_app.wiring.notifications import notifying
 from pragmatic_ddd_app.wiring.notifier import Senders
 from pragmatic_ddd_app.wiring.outbox import Wiring
@@ -350,6 +351,7 @@ class Runtime:
             _misuse.always("topic-without-broker").warn(
                 "%s: events reach only the subscribers in this process", problem
             )
+        warn_of_ignored_parts(wiring, self._subscriptions.context.container, roles)
         if roles and wiring.messaging.ignores_routing:
             _misuse.always("ignored-setting").warn(
                 "topic and group have no effect with event_manager: configure it instead"

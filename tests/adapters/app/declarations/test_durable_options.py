@@ -96,7 +96,7 @@ def test_an_invalid_retry_policy_is_rejected(options):
 
 
 def test_an_event_manager_that_cannot_store_is_rejected():
-    with pytest.raises(ConfigurationError, match="omit event_manager"):
+    with pytest.raises(ConfigurationError, match=r"omit event_manager.*durable=False"):
         an_app(sa.create_engine("sqlite://"), event_manager=InMemoryEventManager)
 
 

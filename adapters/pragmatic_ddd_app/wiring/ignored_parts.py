@@ -1,0 +1,111 @@
+"""Reports the ports and broker settings that look like wiring, but that an application ignores.
+
+They take effect in a hand-wired root. Obeying them here would change released programs.
+"""
+
+import inspect
+import logging
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import punq
+
+from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.configuration.sources import keys_of, origin_of
+from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.ports import (
+    IConfigurationSource,
+    IEventManager,
+    IEventMetrics,
+    IEventSerializer,
+    IOutboxStore,
+    ITopicResolver,
+)
+from pragmatic_ddd_app.wiring.arguments import SETTINGS_ARGUMENT
+from pragmatic_ddd_app.wiring.messaging import Messaging
+from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_punq.core_services import is_registered
+
+_logger = logging.getLogger(__name__)
+_misuse = MisuseLog(__name__)
+
+_BROKER_KEYS = ("rocketmq.name-server", "rocketmq-grpc.endpoints", "event.topic.default")
+# In the environment or a shared file, these often belong to a cache or to another client.
+_COMMON_BROKER_KEYS = ("kafka.bootstrap-servers", "rabbitmq.url", "redis.url")
+_LIBRARY_PREFIXES = ("outbox.", "durable.", "event.local.")
+
+
+def warn_of_ignored_parts(
+    wiring: Wiring, container: punq.Container | None, roles: Collection[str]
+) -> None:
+    """Log what a process with these roles ignores, with the argument that would apply it."""
+    if roles and (keys := _ignored_broker_keys(wiring.messaging)):
+        _misuse.always("ignored-setting").warn(
+            "the application has no broker, so it ignores %s, and events reach only its own "
+            "subscribers: pass the broker's URL as broker=",
+            ", ".join(keys),
+        )
+    if container is None:
+        return
+    for port, argument, used in _ports_of(wiring, roles):
+        if _is_ignored(container, port, used, wiring.messaging):
+            _misuse.always("ignored-port").warn(
+                "the application does not use the %s in container=, which provides only the "
+                "services of handlers and commands: pass it as %s=",
+                port.__name__,
+                argument,
+            )
+
+
+def _ignored_broker_keys(messaging: Messaging) -> list[str]:
+    # A topic or a group that is passed as an argument has its own warning.
+    if messaging.has_broker or messaging.is_custom or messaging.misses_broker:
+        return []
+    settings = messaging.settings
+    return [
+        key
+        for key in (*_BROKER_KEYS, *_COMMON_BROKER_KEYS)
+        if settings.get(key)
+        and (key in _BROKER_KEYS or origin_of(settings, key).endswith(SETTINGS_ARGUMENT))
+    ]
+
+
+def _ports_of(wiring: Wiring, roles: Collection[str]) -> Iterator[tuple[type, str, object]]:
+    """Yield each port, its argument, and the adapter in use if a container can have that one."""
+    messaging = wiring.messaging
+    yield IEventSerializer, "serializer", messaging.serializer
+    yield IOutboxStore, "store", wiring.store
+    yield IEventMetrics, "metrics", messaging.metrics
+    yield IConfigurationSource, "settings", messaging.settings
+    if roles and not messaging.is_custom:  # a custom one may be created anew for each start
+        yield IEventManager, "event_manager", None
+    if roles and messaging.broker is not None:
+        yield ITopicResolver, "topic", messaging.broker.topics
+
+
+def _is_ignored(container: punq.Container, port: type, used: object, messaging: Messaging) -> bool:
+    try:
+        if not is_registered(container, port):
+            return False
+        # An event manager's factory may connect, so it is not called.
+        return used is None or _differs(container, port, used, messaging)
+    except Exception as error:  # noqa: BLE001  # it may need a handler's session or message
+        _logger.debug("could not check the container's %s: %r", port.__name__, error)
+        return False
+
+
+def _differs(container: punq.Container, port: type, used: object, messaging: Messaging) -> bool:
+    registered: Any = container.resolve(port)
+    if inspect.iscoroutine(registered):  # only a handler's call runs an async factory
+        registered.close()
+        return False
+    if registered is used or type(registered) is NoMetrics:
+        return False
+    if port is IConfigurationSource:  # the service may keep its own settings there
+        keys = [key for key in map(str, keys_of(registered)) if key.startswith(_LIBRARY_PREFIXES)]
+        return any(registered.get(key) != messaging.settings.get(key) for key in keys)
+    is_default = port is IEventSerializer and not messaging.has_custom_serializer
+    if is_default or type(registered) is not type(used):
+        return True
+    # The argument may be another instance from a registration that is not a singleton.
+    return container.resolve(port) is registered

@@ -1,0 +1,110 @@
+"""An application reports the ports and broker settings that it ignores, and no others."""
+
+import punq
+import pytest
+
+from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.ports import (
+    IConfigurationSource,
+    IEventManager,
+    IEventMetrics,
+    IEventSerializer,
+    IOutboxStore,
+)
+from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager, InMemoryOutboxStore
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_punq import register_core_services
+from tests.adapters.app.shop import Paid, Shipped, an_app, database
+from tests.support.warning_codes import warning_codes
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with database("sqlite", tmp_path) as engine:
+        yield engine
+
+
+def a_serializer():
+    return OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped))
+
+
+def start_and_stop(app):
+    app.subscriber("packing", event_type=Paid)(lambda _: None)
+    with app:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("port", "factory", "argument"),
+    [
+        (IEventSerializer, a_serializer, "serializer="),
+        (IOutboxStore, InMemoryOutboxStore, "store="),
+        (IEventMetrics, CountingMetrics, "metrics="),
+        (IEventManager, lambda: pytest.fail("it could connect"), "event_manager="),
+        (
+            IConfigurationSource,
+            lambda: MappingConfigurationSource({"outbox.grace": "1h"}),
+            "settings=",
+        ),
+    ],
+)
+def test_a_port_that_is_only_in_the_container_is_reported(engine, caplog, port, factory, argument):
+    start_and_stop(an_app(engine, container=punq.Container().register(port, factory)))
+
+    assert warning_codes(caplog) == ["ignored-port"]
+    assert argument in caplog.text
+
+
+def test_a_second_serializer_of_the_same_class_is_reported(engine, caplog):
+    container = punq.Container().register(IEventSerializer, instance=a_serializer())
+
+    start_and_stop(an_app(engine, container=container, serializer=a_serializer()))
+
+    assert warning_codes(caplog) == ["ignored-port"]
+
+
+@pytest.mark.parametrize("scope", punq.Scope)
+def test_ports_in_use_and_the_services_own_settings_are_not_reported(engine, caplog, scope):
+    container = punq.Container().register(IEventSerializer, a_serializer, scope=scope)
+    container.register(IConfigurationSource, instance=MappingConfigurationSource({"vat": 19}))
+    register_core_services(container)
+    app = an_app(engine, container=container, serializer=container.resolve(IEventSerializer))
+    container.register(IOutboxStore, instance=app.store)
+
+    start_and_stop(app)
+
+    assert warning_codes(caplog) == []
+
+
+def test_a_port_that_cannot_be_created_does_not_fail_the_start(engine, caplog):
+    async def open_metrics():
+        return CountingMetrics()
+
+    container = punq.Container().register(IEventMetrics, open_metrics)
+    container.register(IEventSerializer, OrjsonEventSerializer)  # lacks its registry
+
+    start_and_stop(an_app(engine, container=container))
+
+    assert warning_codes(caplog) == []
+
+
+@pytest.mark.parametrize(
+    ("variable", "arguments", "expected"),
+    [
+        ("ROCKETMQ_NAME_SERVER", {}, ["ignored-setting"]),
+        ("EVENT_TOPIC_DEFAULT", {}, ["ignored-setting"]),
+        ("REDIS_URL", {}, []),
+        ("REDIS_URL", {"settings": {"redis.url": "redis://broker"}}, ["ignored-setting"]),
+        ("ROCKETMQ_NAME_SERVER", {"roles": []}, []),
+        ("ROCKETMQ_NAME_SERVER", {"event_manager": InMemoryEventManager, "durable": False}, []),
+        ("ROCKETMQ_NAME_SERVER", {"topic": "shop"}, ["topic-without-broker"]),
+    ],
+)
+def test_broker_settings_need_a_broker(
+    engine, caplog, monkeypatch, *, variable, arguments, expected
+):
+    monkeypatch.setenv(variable, "unused")
+
+    start_and_stop(an_app(engine, **arguments))
+
+    assert warning_codes(caplog) == expected
