@@ -26,6 +26,7 @@ from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_app.registry.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
+from pragmatic_ddd_app.runtime.own_events import OwnEvents
 from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_app.wiring.cdc import confirmation_for, database_problem
@@ -73,6 +74,7 @@ class Runtime:
         self._wiring, self._subscriptions, self._roles = wiring, subscriptions, roles
         self._checks_only = checks_only
         self._excluded = excluded
+        self._own_events = OwnEvents(wiring, subscriptions, roles, excluded)
         self._is_worker = is_worker
         self._mismatches = MismatchLog(wiring, subscriptions, roles)
         if subscriptions.durable is not None:
@@ -160,7 +162,8 @@ class Runtime:
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
         """Wait until the outbox has nothing to send, and no durable delivery is due."""
         end = time.monotonic() + timeout.total_seconds()
-        while not self._is_idle():
+        have_own_events_arrived = self._own_events.new_check()
+        while not self._is_idle(have_own_events_arrived):
             if time.monotonic() > end:
                 return False
             time.sleep(_POLL_SECONDS)
@@ -207,7 +210,7 @@ class Runtime:
             starting = subscriptions.run_by(self._roles, self._excluded)
             subscriptions.jobs.log_warnings(asks_broker=bool(self._roles), starting=starting)
 
-    def _is_idle(self) -> bool:
+    def _is_idle(self, have_own_events_arrived: Callable[[], bool]) -> bool:
         scheduler = self.durable.scheduler if self.durable and self.durable.consumes else None
         activity = scheduler and scheduler.activity
         if scheduler is not None and scheduler.is_busy():  # saves the queries below
@@ -217,7 +220,7 @@ class Runtime:
         if self.durable and self.durable.loading and not self.durable.loading.is_idle():
             return False
         rows = self._wiring.store.backlog()
-        if rows.pending or rows.processing or rows.unconfirmed:
+        if rows.pending or rows.processing or rows.unconfirmed or not have_own_events_arrived():
             return False
         # A handler that ended between the two queries may have raised another event.
         return scheduler is None or (scheduler.is_idle() and scheduler.activity is activity)

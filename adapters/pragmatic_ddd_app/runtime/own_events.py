@@ -1,0 +1,71 @@
+"""Lets ``wait_until_idle`` wait for the events that return to a service through its broker.
+
+It reads the outbox only while a caller waits, so a send records nothing for it.
+"""
+
+import time
+from collections.abc import Callable, Collection
+
+import attrs
+
+from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd_app.registry.subscriptions import Subscriptions
+from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_sqlalchemy.deliveries.in_transit import EventsInTransit
+
+# Bounds the rows that a wait reads, and the time for which a lost event fails every wait.
+_LOOKBACK_SECONDS = 300.0
+
+
+@attrs.frozen
+class OwnEvents:
+    """The events sent since one start, for the durable subscribers of that process."""
+
+    wiring: Wiring
+    subscriptions: Subscriptions
+    roles: frozenset[str]
+    excluded: Collection[str]
+    _started_at: float = attrs.field(factory=time.monotonic, init=False)
+
+    def new_check(self) -> Callable[[], bool]:
+        """Return a function for one wait, which returns whether all the events have arrived."""
+        setup = self.subscriptions.durable
+        if setup is None or setup.group is None or not (event_types := self._returning_types()):
+            return lambda: True
+        in_transit = EventsInTransit(
+            outbox=self.wiring.store.table,
+            deliveries=setup.tables.deliveries,
+            group=setup.group,
+            event_types=event_types,
+            since=max(self._started_at, time.monotonic() - _LOOKBACK_SECONDS),
+            retention=setup.config.retention,
+        )
+
+        def have_arrived() -> bool:
+            self.wiring.store.inspect(in_transit.refresh)
+            return not in_transit.missing
+
+        return have_arrived
+
+    def _returning_types(self) -> set[str]:
+        if not self.subscriptions.receives or self.roles.isdisjoint({"write", "relay"}):
+            return set()
+        return {
+            event.event_type
+            for subscription in self.subscriptions.run_by(self.roles, self.excluded)
+            if not subscription.is_local
+            for event in subscription.event_types
+            if self._returns(event.event_type, subscription.topics)
+        }
+
+    def _returns(self, event_type: str, chosen_topics: Collection[str]) -> bool:
+        messaging = self.wiring.messaging
+        try:
+            published = messaging.topics([(event_type, None)])
+        except (PragmaticError, LookupError):  # an event that is only received needs no topic
+            return False
+        # A foreign format may change the id, or address only another service's subscribers.
+        return any(
+            topic not in messaging.formats and (not chosen_topics or topic in chosen_topics)
+            for topic in published
+        )
