@@ -2,10 +2,11 @@
 
 This is the alternative to ``Application.service``; for a new service, start with quickstart.py.
 
-In a clone, run pip install ".[app]", then run this file with python. It needs no server. To send
-the event through RocketMQ instead, set ROCKETMQ_NAME_SERVER=127.0.0.1:9876.
+In a clone, run pip install ".[app]", then run this file with the argument in-memory, which needs no
+server. For RocketMQ, pass rocketmq, and set ROCKETMQ_NAME_SERVER=127.0.0.1:9876.
 """
 
+import argparse
 import secrets
 import tempfile
 import threading
@@ -68,25 +69,29 @@ orm.registry().map_imperatively(Order, orders, version_id_col=orders.c.version)
 DEFAULTS = {"event.topic.default": "shop-orders", "rocketmq.consumer-group": "shop-warehouse"}
 
 
-def create_container(engine: sa.Engine, settings: IConfigurationSource) -> punq.Container:
+def create_container(engine: sa.Engine, settings: IConfigurationSource, bus: str) -> punq.Container:
     singleton = punq.Scope.singleton
     container = punq.Container()
     container.register(sa.Engine, instance=engine)
     container.register(IConfigurationSource, instance=settings)
     container.register(EventTypeRegistry, instance=EventTypeRegistry(OrderPaid))
     container.register(IEventSerializer, OrjsonEventSerializer, scope=singleton)
-    container.register(SqlAlchemyOutboxStore, scope=singleton, table=outbox_message)
+    container.register(
+        SqlAlchemyOutboxStore, scope=singleton, table=outbox_message, separate_pool=True
+    )
     store = container.resolve(SqlAlchemyOutboxStore)
     container.register(IOutboxStore, instance=store)
 
-    if settings.get("rocketmq.name-server"):
+    if bus == "rocketmq":
         topics = ConfigurableTopicResolver(settings, broker_rule=checked_topic)
         topics.check([OrderPaid])
         container.register(ITopicResolver, instance=topics)
         container.register(RocketMqConfig, instance=RocketMqConfig.bind(settings))
         container.register(IEventManager, RocketMqEventManager, scope=singleton)
-    else:
+    elif bus == "in-memory":
         container.register(IEventManager, InMemoryEventManager, scope=singleton)
+    else:
+        raise ValueError(f"bus must be rocketmq or in-memory, got {bus!r}")
 
     register_core_services(container)  # EventEncoding, OutboxRelay and EagerOutboxPublisher
     outbox = SqlAlchemyOutbox(
@@ -134,19 +139,22 @@ def pay_an_order(container: punq.Container) -> None:
             raise SystemExit(f"{order_id} was not packed within 90 seconds")
 
 
-def main(folder: Path) -> None:
+def main(folder: Path, bus: str) -> None:
     settings = LayeredConfigurationSource(
         [EnvironmentConfigurationSource(), MappingConfigurationSource(DEFAULTS)]
     )
     engine = create_sqlite_engine(folder / "shop.db")
+    container = create_container(engine, settings, bus)
     try:
-        container = create_container(engine, settings)
         create_tables_and_topics(container)
         pay_an_order(container)
     finally:
+        container.resolve(SqlAlchemyOutboxStore).close()
         engine.dispose()
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("bus", choices=["in-memory", "rocketmq"])
     with tempfile.TemporaryDirectory() as temporary:
-        main(Path(temporary))
+        main(Path(temporary), parser.parse_args().bus)

@@ -40,7 +40,7 @@ class InMemoryEventManager(EventManagerBase):
         published: The successfully published events, in order.
     """
 
-    _is_in_process = True  # for RelayService
+    _is_in_process = True  # for OutboxRelay
 
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     metrics: IEventMetrics = attrs.field(

@@ -231,7 +231,7 @@ class ThreadPoolEventManager(EventManagerBase):
         metrics: Receives publish and consume metrics.
     """
 
-    _is_in_process = True  # for RelayService
+    _is_in_process = True  # for OutboxRelay
 
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     config: LocalEventManagerConfig = attrs.field(

@@ -11,14 +11,15 @@ import pytest
 
 from tests.docs.page import program
 from tests.support import servers
-from tests.support.script import ROOT, child_environment
+from tests.support.databases import own_database
+from tests.support.script import ROOT, child_environment, run_program
 
 _EXAMPLE = ROOT / "examples" / "wire_with_punq.py"
 _PACKED = r"packed order-[0-9a-f]{8}"
 
 
 def test_the_event_is_delivered_in_memory(tmp_path: Path) -> None:
-    (packed,) = _run(tmp_path, ROCKETMQ_NAME_SERVER="")
+    (packed,) = _run(tmp_path, "in-memory")
 
     assert re.fullmatch(_PACKED, packed)
 
@@ -30,6 +31,7 @@ def test_the_topic_is_created_and_the_event_is_delivered_through_rocketmq(tmp_pa
 
     *created, packed = _run(
         tmp_path,
+        "rocketmq",
         ROCKETMQ_NAME_SERVER=servers.rocketmq_name_server(),
         ROCKETMQ_CONSUMER_GROUP=group,
         EVENT_TOPIC_DEFAULT=topic,
@@ -41,6 +43,15 @@ def test_the_topic_is_created_and_the_event_is_delivered_through_rocketmq(tmp_pa
         f"group {group} created",
     ]
     assert re.fullmatch(_PACKED, packed)
+
+
+@pytest.mark.service("mariadb")
+def test_an_event_takes_at_most_eight_round_trips_on_mariadb(tmp_path: Path) -> None:
+    with own_database("mariadb", tmp_path) as url:
+        done = run_program("tests.examples.programs.wire_with_punq:print_round_trips", url)
+
+    assert done.returncode == 0, done.stderr
+    assert 0 < int(done.stdout) <= 8
 
 
 def test_the_guide_shows_the_code_of_the_example() -> None:
@@ -58,9 +69,9 @@ def _statements(source: str) -> set[str]:
     }
 
 
-def _run(folder: Path, **variables: str) -> list[str]:
+def _run(folder: Path, bus: str, **variables: str) -> list[str]:
     done = subprocess.run(
-        [sys.executable, "-W", "error", _EXAMPLE],
+        [sys.executable, "-W", "error", _EXAMPLE, bus],
         cwd=folder,
         env=child_environment(ROCKETMQ_CLIENT_LOG_DIR=str(folder), **variables),
         capture_output=True,

@@ -232,6 +232,7 @@ class Lifecycle:
             return not sources or (not is_busy and idle_at == before)
 
         relay = runtime.container.resolve(OutboxRelay)
+        relay._checks_subscribers = False  # noqa: SLF001
         return RelayApplication(
             relay=relay, lifecycles=lifecycles, is_idle=is_idle, purge=runtime.finish_purges
         )

@@ -59,8 +59,6 @@ class Runtime:
     _receipts: ReceiptWatch | None = None
     _gate: DestinationGate | None = None
 
-    _checks_subscribers = True  # so RelayService does not repeat the warning
-
     def __init__(
         self,
         wiring: Wiring,
@@ -314,6 +312,7 @@ class Runtime:
 
     def _new_relay(self) -> OutboxRelay:
         relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
+        relay._checks_subscribers = False  # noqa: SLF001
         if "write" not in self._roles:  # a relay would compete with the eager publisher
             self._poll_sooner_after_events(relay)
         if self.durable is not None:

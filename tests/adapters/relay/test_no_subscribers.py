@@ -1,4 +1,4 @@
-"""A relay process warns if its events can reach no subscriber."""
+"""A relay warns if its events can reach no subscriber."""
 
 import pytest
 import sqlalchemy as sa
@@ -8,6 +8,7 @@ from pragmatic_ddd_app import Application, DomainEvent
 from pragmatic_ddd_local import InMemoryEventManager, InMemoryOutboxStore, ThreadPoolEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_relay import RelayApplication, RelayService
+from tests.support.waiting import eventually
 from tests.support.warning_codes import warning_codes
 
 
@@ -42,6 +43,18 @@ def test_an_in_process_event_manager_needs_a_subscriber(kind, subscribes, expect
 
     assert RelayService(application=application).run_once() == 0
     assert warning_codes(caplog) == expected
+
+
+def test_a_relay_without_a_service_warns_once(caplog):
+    with InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry(Paid))) as events:
+        with OutboxRelay(store=InMemoryOutboxStore(), publisher=events):
+            eventually(lambda: warning_codes(caplog) == ["no-subscribers"])
+        caplog.clear()
+        relay = OutboxRelay(store=InMemoryOutboxStore(), publisher=events)
+        relay.run_once()
+        relay.run_once()
+
+    assert warning_codes(caplog) == ["no-subscribers"]
 
 
 def test_an_application_warns_only_once(tmp_path, caplog):

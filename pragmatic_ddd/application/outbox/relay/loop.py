@@ -38,6 +38,7 @@ from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRoun
 from pragmatic_ddd.application.outbox.relay.copying import CopyRounds, ICopier
 from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
+from pragmatic_ddd.application.outbox.relay.subscriber_check import warn_of_no_subscribers
 from pragmatic_ddd.application.polling import PollInterval
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.threads import (
@@ -100,6 +101,8 @@ class OutboxRelay:
     # Reentrant: a signal handler may call shutdown() in the thread that runs the relay.
     _running: threading.RLock = attrs.field(init=False)
     _is_running: bool = attrs.field(init=False)
+    # ``Application`` clears it, because it has its own warning.
+    _checks_subscribers: bool = attrs.field(default=True, init=False, repr=False)
     _rounds: RelayRounds = attrs.field(init=False)
     _copies: CopyRounds | None = attrs.field(default=None, init=False, repr=False)
     _expects_rows: bool = attrs.field(default=False, init=False, repr=False)
@@ -180,6 +183,7 @@ class OutboxRelay:
         try:
             if self._gate is not None:
                 self._gate.check()
+            self._check_subscribers_once()
             done = self._rounds.once()
         finally:
             self._running.release()
@@ -331,7 +335,13 @@ class OutboxRelay:
                     _logger.exception("outbox relay could not write all results before stopping")
         _logger.info("outbox relay has stopped")
 
+    def _check_subscribers_once(self) -> None:
+        if self._checks_subscribers:
+            self._checks_subscribers = False
+            warn_of_no_subscribers(self.store, self.publisher)
+
     def _run_rounds(self) -> None:
+        self._check_subscribers_once()
         errors = RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics)
         while not self._stopping:
             self._wake_up.clear()

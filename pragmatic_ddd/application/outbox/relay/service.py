@@ -20,7 +20,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from types import FrameType
-from typing import cast
 
 import attrs
 
@@ -31,7 +30,7 @@ from pragmatic_ddd.application.outbox.config import mode_of
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.application.signals import STOP_SIGNALS, ChildSignalReset
 from pragmatic_ddd.errors import PragmaticError
-from pragmatic_ddd.ports import ILifecycle, ISubscriberRegistry, OutboxMode
+from pragmatic_ddd.ports import ILifecycle, OutboxMode
 
 # Users configure this logger through the package that exports ``RelayService``.
 _logger = logging.getLogger("pragmatic_ddd_relay.service")
@@ -173,7 +172,6 @@ class RelayService:
             for lifecycle in self.application.lifecycles:
                 lifecycle.start()
                 started.append(lifecycle)
-            self._warn_of_no_subscribers()
             exit_code = relay()
         except PragmaticError as error:
             _logger.error("the relay process failed: %s", describe_error(error))  # noqa: TRY400
@@ -182,25 +180,6 @@ class RelayService:
         is_clean = self._shut_down(started)
         self._exit_code = exit_code if is_clean else FAILURE
         os.write(self._pipe[1], b"\0")
-
-    def _warn_of_no_subscribers(self) -> None:
-        relay = self.application.relay
-        if (
-            "_is_in_process" in vars(relay.publisher.__class__)  # a subclass may send elsewhere
-            and not cast("ISubscriberRegistry", relay.publisher).subscribers()
-            and mode_of(relay.store) is OutboxMode.RELAY
-            and not any(
-                hasattr(lifecycle, "_checks_subscribers")
-                for lifecycle in self.application.lifecycles
-            )
-        ):
-            _misuse.always("no-subscribers").warn(
-                "the relay's %s has no subscriber in this process, so events are marked as sent "
-                "without being delivered: give the relay a broker's event manager, or register "
-                "the subscribers before it starts. Then recover those events with "
-                "`pragmatic-ddd resend`",
-                relay.publisher.__class__.__name__,
-            )
 
     def _relay_until_stopped(self) -> int:
         self.application.relay.run()
