@@ -74,7 +74,10 @@ class Lane:
         """Queue a message and return how many older ones were dropped as finished elsewhere."""
         self._newest_give_up_at = max(self._newest_give_up_at, give_up_at)
         last = self.waiting[-1] if self.waiting else None
-        if last is None or (last.id < stored.id and stored.claim is None):
+        # Owned messages come first, so there is nothing to drop if the last one is owned.
+        if last is None or (
+            last.id < stored.id and (stored.claim is None or last.claim is not None)
+        ):
             self.waiting.append(stored)
             return 0
         held = len(self.waiting) + 1

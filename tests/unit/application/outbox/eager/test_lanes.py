@@ -1,6 +1,7 @@
 """The per-aggregate queue of the eager publisher."""
 
 from pragmatic_ddd.application.outbox.eager.lanes import Lane
+from tests.support.calls import count_calls
 from tests.unit.application.outbox.builders import a_claim, owned, unowned
 
 
@@ -144,3 +145,12 @@ def test_only_progress_extends_the_deadline_of_a_lane() -> None:
 
     lane.mark_progress()
     assert lane.give_up_at == 55.0
+
+
+def test_the_cost_of_adding_an_owned_message_does_not_grow_with_the_lane() -> None:
+    lane = a_lane()
+
+    calls = [count_calls(lane.add, owned(row), 30.0) for row in range(1, 101)]
+
+    assert calls[-1] == calls[1]
+    assert rows(lane) == list(range(1, 101))
