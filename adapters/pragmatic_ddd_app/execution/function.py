@@ -16,6 +16,7 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, synchronous_result
 from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd_app.execution.signatures import SignatureCache
 from pragmatic_ddd_app.handlers.context import HandlerContext
 from pragmatic_ddd_app.handlers.leftovers import noting_leftovers
 from pragmatic_ddd_app.handlers.side_effects import running_handler
@@ -36,7 +37,9 @@ class CommandFunction:
         TypeError: Its signature is invalid, or does not fit the engine.
     """
 
-    def __init__(self, function: object, context: HandlerContext) -> None:
+    def __init__(
+        self, function: object, context: HandlerContext, signatures: SignatureCache
+    ) -> None:
         if not callable(function) or isinstance(function, type):
             raise TypeError(
                 f"expected a function, got {safe_repr(function)}: call "
@@ -46,11 +49,9 @@ class CommandFunction:
         self.name: str = getattr(named, "__name__", type(named).__name__)
         self._function: Callable[..., object] = function
         self._is_async = context.sessions.is_async
-        self._check_signature()
-        parameters = command_parameters(self.name, function)
+        parameters = signatures.parameters(function, self._checked_parameters)
         self.session_class: type | None = None
         for parameter in parameters:
-            self._check_fits_engine(parameter)
             if parameter.source is Source.SESSION:
                 self.session_class = parameter.annotation
         has_services = any(parameter.is_users_service for parameter in parameters)
@@ -105,6 +106,13 @@ class CommandFunction:
             return await_only(coroutine)
         coroutine.close()
         raise self._error("has an async container or factory, which needs an AsyncEngine")
+
+    def _checked_parameters(self) -> list[Parameter]:
+        self._check_signature()
+        parameters = command_parameters(self.name, self._function)
+        for parameter in parameters:
+            self._check_fits_engine(parameter)
+        return parameters
 
     def _check_signature(self) -> None:
         function = self._function

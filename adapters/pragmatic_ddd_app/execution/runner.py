@@ -14,6 +14,7 @@ from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError
 from pragmatic_ddd_app.execution.function import CommandFunction
+from pragmatic_ddd_app.execution.signatures import SignatureCache
 from pragmatic_ddd_app.execution.transactions import joined_transaction, kept_open, new_transaction
 from pragmatic_ddd_app.handlers.context import HandlerContext
 from pragmatic_ddd_app.handlers.side_effects import watch_separate_command
@@ -47,11 +48,12 @@ class CommandRunner:
 
     context: Callable[[], HandlerContext]
     outbox: sa.Table
+    _signatures: SignatureCache = attrs.field(factory=SignatureCache, init=False)
 
     def execute(self, function: Callable[..., object], command: object, attempts: object) -> object:
         """Return the function's result, or a coroutine for it if the engine is async."""
         context = self.context()
-        checked = CommandFunction(function, context)
+        checked = CommandFunction(function, context, self._signatures)
         if (aggregate := next(_aggregates_in(command), None)) is not None:
             raise TypeError(
                 f"command {checked.name!r} got the aggregate {type(aggregate).__name__}: pass its "

@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.session.loading import LOADED_STRATEGIES, MAX_KEYS
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
 
 _StoredChild = tuple[object, Mapping[str, object]]  # the session's instance, and its row's values
+_PARENT_KEYS = "pragmatic_ddd_parent_keys"
 
 
 def note_written_columns(session: Session, stack: FrameStack) -> None:
@@ -78,30 +79,44 @@ def _relationships_to_read(parent: State) -> Iterator[Relationship]:
             yield relationship
 
 
-def _read(
-    session: Session, relationship: Relationship, parents: Sequence[State]
-) -> dict[State, list[_StoredChild]]:
+@functools.lru_cache(maxsize=1000)
+def _children_query(relationship: Relationship) -> tuple[sa.Executable, Sequence[str]]:
+    """Return a query for each child, its parent's key and its columns, and the columns' names."""
     mapper = relationship.parent
     parent = aliased(mapper, flat=True)  # the children may be in the same table
     child = relationship.entity.entity
     key = [getattr(parent, mapper.get_property_by_column(part).key) for part in mapper.primary_key]
     columns = relationship.mapper.column_attrs
     names = [name for name in _table_columns(relationship.mapper) if not columns[name].deferred]
+    whole_key = key[0] if len(key) == 1 else sa.tuple_(*key)
     query = (
         sa.select(child, *key, *(getattr(child, name) for name in names))
         .select_from(parent)
         .join(getattr(parent, relationship.key))
+        .where(whole_key.in_(sa.bindparam(_PARENT_KEYS, expanding=True)))
         .order_by(*relationship.order_by or ())
     )
-    key_end = 1 + len(key)
+    return query, names
+
+
+def forget_queries() -> None:
+    """Clear the cache after SQLAlchemy has configured new mappers, which may add subclasses."""
+    _children_query.cache_clear()
+
+
+def _read(
+    session: Session, relationship: Relationship, parents: Sequence[State]
+) -> dict[State, list[_StoredChild]]:
+    mapper = relationship.parent
+    query, names = _children_query(relationship)
+    key_end = 1 + len(mapper.primary_key)
 
     def read_batch(batch: Sequence[State]) -> dict[State, list[_StoredChild]]:
         by_key = {state.identity or (): state for state in batch}
-        if len(key) == 1:
-            condition = key[0].in_([identity[0] for identity in by_key])
-        else:
-            condition = sa.tuple_(*key).in_(list(by_key))
-        rows = session.execute(query.where(condition), bind_arguments=_on_primary(session, mapper))
+        keys = [identity[0] if len(identity) == 1 else identity for identity in by_key]
+        rows = session.execute(
+            query, {_PARENT_KEYS: keys}, bind_arguments=_on_primary(session, mapper)
+        )
         found: dict[State, list[_StoredChild]] = {state: [] for state in batch}
         for row in rows.unique(lambda row: (id(row[0]), *row[1:key_end])).all():
             owner = batch[0] if len(batch) == 1 else by_key.get(tuple(row[1:key_end]))

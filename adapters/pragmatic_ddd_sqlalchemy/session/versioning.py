@@ -30,6 +30,7 @@ from pragmatic_ddd_sqlalchemy.session.children import (
     has_children,
     report_repetition,
 )
+from pragmatic_ddd_sqlalchemy.session.rereading import forget_queries
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
 
@@ -54,6 +55,7 @@ def track_writes() -> None:
     for name, listener in (("before_delete", _before_delete), ("after_delete", _after_delete)):
         event.listen(AggregateRoot, name, listener, propagate=True, raw=True, retval=True)
     event.listen(Mapper, "after_configured", forget_mappings)
+    event.listen(Mapper, "after_configured", forget_queries)
     report_repetition()
     read_loaded_versions_with(_version_at_load)
 
