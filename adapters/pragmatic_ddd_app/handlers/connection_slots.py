@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app.handlers.concurrency import wait_on_loop
+from pragmatic_ddd_app.handlers.overflow import OverflowCounter
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
 
@@ -51,6 +52,7 @@ class ConnectionSlots:
         self._limit = 1 if self._has_one_writer else max(1, self._capacity * 2 // 3)
         self._share = max(self._limit - self._subscribers + 1, self._limit // 2, 1)
         self._has_reserves = not self._has_one_writer and self._subscribers <= self._capacity
+        self._overflow = OverflowCounter(engine, self._wanted)
         self._held: set[_Slot] = set()
         self._waiting: list[_Slot] = []
         self._lock = threading.Lock()
@@ -92,6 +94,8 @@ class ConnectionSlots:
         call = current_call.get()
         try:
             self._acquire(slot)
+            if not self._has_one_writer:  # opening a SQLite file is cheap
+                self._overflow.before_checkout()
             with call.on_abandon(release) if call else contextlib.nullcontext():
                 yield
         finally:
