@@ -74,8 +74,15 @@ def _change_problem(
     # The deploy of a first broker runs doctor before it stops the old release.
     if refusal is not None and not inherits(own, record.present, state):
         return refusal.as_problem(table, own)
+    problem = f"table {table} sends to {record.present}, but this application sends to {own.name}"
+    if refusal is None and own.name in record.admitted_at:
+        return warning(
+            problem,
+            "starting it takes the table back. If the other destination was a mistake, stop that "
+            "process, and then recover its events with `pragmatic-ddd resend`",
+        )
     return warning(
-        f"table {table} sends to {record.present}, but this application sends to {own.name}",
+        problem,
         "if you intend that change, stop the old senders before you start it. Otherwise, correct "
         "its broker and topic, or give it its own outbox table with store=",
     )

@@ -43,8 +43,8 @@ class WriterCheck:
         if other is not None:
             _misuse.always("other-destination").warn(
                 "this process stores events for %s, but table %s sends them to %s, where their "
-                "subscribers can miss them: correct its broker and topic, or give a second "
-                "service its own outbox table with store=",
+                "subscribers can miss them: correct the process with the wrong broker or topic, "
+                "or give a second service its own outbox table with store=",
                 self.own.name,
                 self.outbox.fullname,
                 other,

@@ -317,7 +317,8 @@ class DestinationGate:
         if (refusal := self.refusal) is not None and not self._is_logged:
             self._is_logged = True
             problem = refusal.as_problem(self._table, self._own)
-            _logger.error("this process relays nothing: %s", problem)
+            own_rows = "" if self._decision.is_retired else ", and sends only its own commits"
+            _logger.error("this process relays nothing%s: %s", own_rows, problem)
 
 
 def gate_for(

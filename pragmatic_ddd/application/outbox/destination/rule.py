@@ -39,17 +39,20 @@ class Refusal:
 
     def as_problem(self, table: str, own: Destination) -> Problem:
         """Describe the refusal and its remedies."""
+        problem = (
+            f"table {table} sends to {self.present}, {self.reason.value}, but this process would "
+            f"send its rows to {own.name}, where their subscribers would miss them"
+        )
+        if self.reason is Reason.MOVED:
+            return Problem(problem, "replace this process with one of the new release")
         fix = (
             "if this is a second service, give it its own outbox table with store=. Otherwise, "
             "correct its broker, topic and outbox.destination, or pass roles=[] in a script"
         )
         if self.reason is Reason.RUNNING:
             fix += f". A sender that was killed counts as running for {LEASE_SECONDS:g} seconds"
-        return Problem(
-            f"table {table} sends to {self.present}, {self.reason.value}, but this process would "
-            f"send its rows to {own.name}, where their subscribers would miss them",
-            f"{fix}. To move the outbox, set outbox.previous-destination to {self.present}",
-        )
+        fix += f". To move the outbox, set outbox.previous-destination to {self.present}"
+        return Problem(problem, fix)
 
 
 def decide(own: Destination, state: OutboxState, *, was_admitted: bool = False) -> Refusal | None:
@@ -105,10 +108,12 @@ def record_after_admission(
     if record is None:
         record = DestinationRecord(present=own.name, since=now, admitted_at={own.name: now})
     elif record.present != own.name:
+        # After a move that came to nothing, the retired destination is the earliest one again.
+        is_undone = record.retired == own.name and not record.has_sent
         record = DestinationRecord(
             present=own.name,
             since=now + HANDOVER_SECONDS if running_leases(record, now) else now,
-            admitted_at={own.name: now, **record.admitted_at},
+            admitted_at={own.name: 0.0 if is_undone else now, **record.admitted_at},
             retired=None if record.retired == own.name else record.retired,
         )
 

@@ -75,6 +75,13 @@ def test_an_hour_of_receipts_makes_a_takeover_final(last, names):
     assert (record.present, list(record.admitted_at)) == ("new", names)
 
 
+def test_a_withdrawn_successor_cannot_displace_the_sender_that_has_resumed():
+    record = record_after_admission(NEW, state("canary", retired="new", has_sent=False), "own")
+    canary = Destination(name="canary", derived_name="canary")
+
+    assert decide(canary, OutboxState(now=NOW, record=record)) == Refusal("new", Reason.RUNNING)
+
+
 def test_a_takeover_is_provisional_for_an_hour():
     record = record_after_admission(NEW, state(), "own")
 
