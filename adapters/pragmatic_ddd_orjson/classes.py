@@ -14,7 +14,7 @@ from cattrs.gen import make_dict_structure_fn_from_attrs, make_dict_unstructure_
 
 from pragmatic_ddd.domain import Entity
 from pragmatic_ddd.domain.annotations import signature_of
-from pragmatic_ddd.domain.constructor_check import has_custom_constructor
+from pragmatic_ddd.domain.constructor_check import has_custom_constructor, has_custom_validator
 from pragmatic_ddd.domain.model import has_attrs_fields, is_pydantic_model
 from pragmatic_ddd_orjson.containers import ABSTRACT_CONTAINERS, checked_hooks, concrete_origin
 from pragmatic_ddd_orjson.hooks import (
@@ -27,6 +27,7 @@ from pragmatic_ddd_orjson.hooks import (
     Write,
     first_read_error,
     origin_of,
+    substitutions,
     type_arguments,
     type_hints,
     unexpected,
@@ -35,7 +36,7 @@ from pragmatic_ddd_orjson.hooks import (
     with_arguments,
 )
 from pragmatic_ddd_orjson.members import is_typed_dict, members_of, model_hooks
-from pragmatic_ddd_orjson.rebuilding import Rebuilder
+from pragmatic_ddd_orjson.rebuilding import Rebuilder, read_back_error
 from pragmatic_ddd_orjson.schemas import (
     TAG,
     Definitions,
@@ -89,10 +90,21 @@ def class_hooks(annotation: Annotation, converter: HookConverter) -> Hooks:
 def _exact_class_hooks(
     owner: type, write_exact: Write, read_fields: Read, describe: Describe
 ) -> Hooks:
+    # A Rebuilder already runs the validators of a class with a custom constructor.
+    checks_validators = is_pydantic_model(owner) or (
+        has_custom_validator(owner) and not has_custom_constructor(owner)
+    )
+
     # Writing takes one stack frame more than reading, so what was written can be read back.
     def write(value: object) -> object:
         if type(value) is owner:
-            return write_exact(value)
+            if not checks_validators:
+                return write_exact(value)
+            count_before = substitutions.get()
+            written = write_exact(value)
+            if substitutions.get() == count_before or type(written) is ConversionError:
+                return written
+            return read_back_error(owner, written, read) or written
         if isinstance(value, owner):
             return _subclass_error(owner, type(value))
         return unwritable(value, owner.__name__)

@@ -19,6 +19,7 @@ from pragmatic_ddd_orjson.hooks import (
     unexpected,
     unwritable,
     write_if_equal,
+    write_substitute,
 )
 from pragmatic_ddd_orjson.scalars import SCALARS
 from pragmatic_ddd_orjson.schemas import Definitions, Schema, fixed
@@ -74,10 +75,12 @@ def checked_hooks(annotation: Annotation, converter: HookConverter, segment: str
 
 def _sequence_hooks(of_list: Hooks) -> Hooks:
     def write(value: object) -> object:
+        if type(value) is list:
+            return of_list.write(value)
         # Text is a sequence too, but would arrive as a list of characters.
         if not isinstance(value, Sequence) or isinstance(value, str | bytes | bytearray):
             return unwritable(value, "a sequence, such as a list or a tuple")
-        return of_list.write(list(value))
+        return write_substitute(list(value), of_list.write)
 
     return of_list._replace(write=write)
 
@@ -87,7 +90,7 @@ def _mapping_hooks(of_dict: Hooks) -> Hooks:
         if isinstance(value, dict):
             return of_dict.write(value)
         if isinstance(value, Mapping) and len(entries := dict(value)) == len(value):
-            return of_dict.write(entries)
+            return write_substitute(entries, of_dict.write)
         return unwritable(value, "a mapping with one value for each key")
 
     return of_dict._replace(write=write)

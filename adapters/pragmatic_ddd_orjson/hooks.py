@@ -6,10 +6,10 @@ error and adds its part of the path, so rejecting a value costs no more than acc
 
 import abc
 import datetime as dt
-import operator
 import reprlib
 import typing
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from typing import Any, NamedTuple, Self
 
 from cattrs import ClassValidationError, Converter
@@ -22,6 +22,10 @@ Write = Callable[[Any], Any]
 Read = Callable[[Any, Any], Any]
 
 _MAX_REASON_LENGTH = 500
+
+# Counts the values written in place of another class, such as a tuple as a list. If it rises while
+# an instance is written, its validators have not yet seen what a reader will pass to them.
+substitutions: ContextVar[int] = ContextVar("substitutions", default=0)
 
 # pydantic annotations whose values have another class.
 _PYDANTIC_ALIASES = {
@@ -77,11 +81,7 @@ def collection_hooks(
 
 
 def write_if_equal(
-    value: object,
-    kind: type,
-    read_back: Callable[[Any], object],
-    write: Write,
-    equal: Callable[[Any, Any], bool] = operator.eq,
+    value: object, kind: type, read_back: Callable[[Any], object], write: Write
 ) -> object:
     """Write an instance of a subclass as its declared class, if it then reads back equal.
 
@@ -90,11 +90,16 @@ def write_if_equal(
         kind: The declared class.
         read_back: Returns what a reader would get for an instance.
         write: Writes that result.
-        equal: Compares that result with the instance.
     """
-    if isinstance(value, kind) and equal(restored := read_back(value), value):
-        return write(restored)
+    if isinstance(value, kind) and (restored := read_back(value)) == value:
+        return write_substitute(restored, write)
     return unwritable(value, kind.__name__)
+
+
+def write_substitute(substitute: object, write: Write) -> object:
+    """Write what a reader will get in place of a value of another class."""
+    substitutions.set(substitutions.get() + 1)
+    return write(substitute)
 
 
 class ConversionError(Exception):

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from pragmatic_ddd.domain.constructor_check import (
     ConstructorProblem,
+    is_minor_change,
     is_read_here,
     warn_of_constructor,
 )
@@ -128,13 +129,17 @@ def _validation_error(value: object, values: dict[str, Any]) -> ConversionError 
         difference = _difference(value, _validated(type(value), values | copies))
     except ConversionError as error:
         return error.with_remedy(_VALIDATOR_REMEDY)
-    if difference is None or is_read_here.get() or in_job_payload.get():
-        return difference
-    field = difference.path.removeprefix(".")
-    if field in copies and copies[field] != values[field]:  # released programs may publish it
-        warn_of_constructor(type(value), ConstructorProblem(field, difference.reason))
+    if difference is None:
         return None
-    return difference
+    field = difference.path.removeprefix(".")
+    if field not in copies or copies[field] == values[field]:
+        return difference
+    # Releases accepted a change in place, so it follows the rules for constructors.
+    rejects = is_read_here.get() or in_job_payload.get()
+    if rejects and not is_minor_change(values[field], copies[field]):
+        return difference
+    warn_of_constructor(type(value), ConstructorProblem(field, difference.reason))
+    return None
 
 
 def _unset_names(raw: object) -> list[str]:

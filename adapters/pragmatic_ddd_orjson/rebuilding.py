@@ -2,14 +2,18 @@
 
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
-from decimal import Decimal
 from typing import Any
 
 import attrs
 import orjson
 
-from pragmatic_ddd.domain.constructor_check import Fields, check_constructor, is_read_here
-from pragmatic_ddd_orjson.hooks import ConversionError, Hooks
+from pragmatic_ddd.domain.constructor_check import (
+    Fields,
+    check_constructor,
+    is_minor_change,
+    is_read_here,
+)
+from pragmatic_ddd_orjson.hooks import ConversionError, Hooks, Read
 from pragmatic_ddd_orjson.job_payloads import in_job_payload
 
 # Nested instances are already checked. Checking them in each rebuild would take exponential time.
@@ -66,11 +70,29 @@ class Rebuilder:
         for name, value in values.items():
             kept = getattr(rebuilt, name)
             rewritten = self._write(name, kept)
-            is_same_amount = type(value) is Decimal and value == kept  # 1.0 and 1.00
-            if rewritten != given[name] and not is_same_amount:
+            if rewritten == given[name]:
+                continue
+            # Such as 1.0 and 1.00. Equality alone misses eq=False, and a change in place.
+            is_equal = (
+                is_minor_change(given[name], rewritten) and value is not kept and value == kept
+            )
+            if not is_equal:
                 changes[name] = rewritten
         return changes
 
     def _write(self, name: str, value: object) -> object:
         written = self.hooks[name].write(value)
         return _UNWRITABLE if type(written) is ConversionError else written
+
+
+def read_back_error(owner: type, written: object, read: Read) -> ConversionError | None:
+    """Return the error for an instance whose validators reject the declared types of its values."""
+    try:
+        read(orjson.loads(orjson.dumps(written)), owner)
+    except orjson.JSONEncodeError:
+        return None  # reported with its field when the whole payload is encoded
+    except ConversionError as error:
+        return error.with_remedy(
+            "; it would fail when it is read: make the validators accept the declared types"
+        )
+    return None

@@ -79,12 +79,10 @@ def text_hooks(
             return unwritable(value, kind.__name__)
         try:
             text = write(value)
-            return text if type(value) is kind else checked_text(value, text)
+            is_exact = type(value) is kind or equal(read(text), value)
         except (ValueError, ArithmeticError) as error:
             return ConversionError(str(error), redacted=invalid)
-
-    def checked_text(value: object, text: str) -> object:
-        return write_if_equal(value, kind, lambda _: read(text), lambda _: text, equal)
+        return text if is_exact else unwritable(value, kind.__name__)
 
     def read_text(raw: object, _: object) -> object:
         if type(raw) is not str:

@@ -4,6 +4,7 @@ Reading passes the stored fields to the constructor, so one that turns euros int
 twice. Writers therefore rebuild each instance of a class that has constructor code of the user's.
 """
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
@@ -26,6 +27,7 @@ Rebuild = Callable[[Fields], Fields]
 
 _EVENT_FIELDS = attrs.fields_dict(DomainEvent)  # type: ignore[arg-type]  # its base applies attrs
 _TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d|\d{10}")  # a date, a time or a Unix timestamp
+_ROUNDING_ERROR = 1e-14  # relative: the last two digits of a float
 _REMEDY = (
     "make the constructor keep its own values, and convert input in a class method, such as "
     "Money.from_euros(); use a default factory for a time or an id"
@@ -51,6 +53,13 @@ class ConstructorProblem(NamedTuple):
 def has_custom_constructor(kind: type[Any]) -> bool:
     """Return whether a class has a converter, a post-init or an ``__init__`` of the user's."""
     return bool(_converted_fields(kind)) or _has_post_init(kind) or not _has_generated_init(kind)
+
+
+def has_custom_validator(kind: type) -> bool:
+    """Return whether a class has an attrs validator of the user's."""
+    built_in = [field.validator for field in _EVENT_FIELDS.values()]
+    fields = attrs.fields(kind) if attrs.has(kind) else ()
+    return any(field.validator not in (None, *built_in) for field in fields)
 
 
 def check_constructor(
@@ -90,7 +99,7 @@ def _find_problem(kind: type, stored: Fields, rebuild: Rebuild) -> ConstructorPr
     for field, value in changed.items():
         varies = field not in repeated or repeated[field] != value
         is_refreshed = field not in changed_again and _may_be_refreshed(kind, field, value)
-        if not (varies or is_refreshed or _is_reordered(stored[field], value)):
+        if not (varies or is_refreshed or is_minor_change(stored[field], value)):
             return ConstructorProblem(field, reason)
     return ConstructorProblem(next(iter(changed)), reason, is_certain=False)
 
@@ -115,11 +124,28 @@ def _may_be_refreshed(kind: type, field: str, value: object) -> bool:
     return _TIME.match(str(value)) is not None
 
 
-def _is_reordered(before: object, after: object) -> bool:
-    """Recognize ``tuple(set(items))``, whose order changes only for some values and processes."""
-    if not isinstance(before, list | tuple) or not isinstance(after, list | tuple):
+def is_minor_change(before: object, after: object) -> bool:
+    """Return whether stored values differ at most in order or by a rounding error, at any depth.
+
+    Working programs do this for only some values, with ``tuple(set(items))`` or ``x / sum(xs)``.
+    """
+    if isinstance(before, dict) and isinstance(after, dict):
+        has_same_keys = before.keys() == after.keys()
+        return has_same_keys and all(is_minor_change(before[key], after[key]) for key in before)
+    if isinstance(before, list | tuple) and isinstance(after, list | tuple):
+        if sorted(map(repr, before)) == sorted(map(repr, after)):
+            return True
+        return len(before) == len(after) and all(map(is_minor_change, before, after))
+    return repr(before) == repr(after) or _is_rounding_error(str(before), str(after))
+
+
+def _is_rounding_error(before: str, after: str) -> bool:
+    if "." not in before + after:  # integers are exact
         return False
-    return sorted(map(repr, before)) == sorted(map(repr, after))
+    try:
+        return math.isclose(float(before), float(after), rel_tol=_ROUNDING_ERROR)
+    except ValueError:
+        return False
 
 
 def _rejection(kind: type, error: Exception) -> ConstructorProblem:

@@ -60,10 +60,8 @@ def _snapshot(value: object, memo: _Memo) -> Any:  # noqa: ANN401  # same type a
 
 @functools.lru_cache(maxsize=1024)
 def _copier(kind: type[Any]) -> _Copier | None:
-    if kind in (list, set, tuple, frozenset):
-        return _copy_items
-    if kind in (dict, types.MappingProxyType):
-        return _copy_entries
+    if kind in _BUILT_IN_COPIERS:
+        return _BUILT_IN_COPIERS[kind]
     if not _overrides(kind, "__eq__") or issubclass(kind, enum.Enum) or is_entity_class(kind):
         return None
     if issubclass(kind, tuple) and hasattr(kind, "_make"):
@@ -92,14 +90,36 @@ def _copy_items(items: Any, memo: _Memo) -> object:  # noqa: ANN401  # a built-i
     return type(items)(copies)
 
 
-def _copy_entries(entries: Mapping[object, object], memo: _Memo) -> object:
-    copies = {key: _snapshot(item, memo) for key, item in entries.items()}
-    return copies if type(entries) is dict else types.MappingProxyType(copies)
+def _copy_entries(entries: dict[object, object], memo: _Memo) -> object:
+    return {key: _snapshot(item, memo) for key, item in entries.items()}
+
+
+def _copy_proxy(proxy: types.MappingProxyType[object, object], memo: _Memo) -> object:
+    try:
+        entries = proxy.copy()  # keeps the class behind it, such as a Counter
+    except AttributeError:  # that class has no copy()
+        return proxy
+    return types.MappingProxyType(_snapshot(entries, memo))
+
+
+_BUILT_IN_COPIERS: dict[type, _Copier] = {
+    list: _copy_items,
+    set: _copy_items,
+    tuple: _copy_items,
+    frozenset: _copy_items,
+    dict: _copy_entries,
+    types.MappingProxyType: _copy_proxy,
+}
 
 
 def _copy_named_tuple(row: Any, memo: _Memo) -> object:  # noqa: ANN401  # a named tuple
     copies = [_snapshot(item, memo) for item in row]
-    return row if all(map(operator.is_, row, copies)) else row._make(copies)
+    if all(map(operator.is_, row, copies)):
+        return row
+    copied = row._make(copies)
+    if hasattr(row, "__dict__"):  # the attributes of a subclass
+        vars(copied).update(vars(row))
+    return copied
 
 
 def _fields_copier(names: list[str], *, is_frozen: bool) -> _Copier:

@@ -173,7 +173,7 @@ class Subscriptions:
         self._set_topics(messaging.inspected, [new])
         self.prepare_for(new)
         self._index.add(new)
-        messaging.subscribed.update(new.event_types)
+        messaging.read_events.update(new.event_types)
         self._expect_subscribers(messaging.inspected)
         takes_all = len(new.event_types) == len(messaging.events)
         if self.durable is not None and new.saga is None and not takes_all:

@@ -19,13 +19,13 @@ class ApplicationEncoding(EventEncoding):
 
     Attributes:
         event_names: The stable names of the application's events.
-        subscribed: The classes that its subscribers take. It grows as they are declared.
+        read_events: The classes that it reads itself. It grows as subscribers are declared.
         size_remedy: How to send a larger event.
         check: Raises ``EventSerializationError`` for a message that cannot be sent.
     """
 
     event_names: frozenset[str]
-    subscribed: Container[type[DomainEvent]] = attrs.field(default=(), eq=False)
+    read_events: Container[type[DomainEvent]] = attrs.field(default=(), eq=False)
     size_remedy: str
     check: Callable[[OutboxMessage], None] | None = None
 
@@ -34,7 +34,7 @@ class ApplicationEncoding(EventEncoding):
         if event.event_type not in self.event_names:
             reason = unlisted_event_advice(type(event))
             raise EventSerializationError(event.event_type, "", reason)
-        token = is_read_here.set(type(event) in self.subscribed)
+        token = is_read_here.set(type(event) in self.read_events)
         try:
             message = super().encode(event, aggregate_type=aggregate_type)
         finally:

@@ -209,7 +209,7 @@ class Wiring:
             headers=headers if self._tracing is None else self._tracing.headers(headers),
             largest_payload_bytes=limit,
             event_names=frozenset(one.event_type for one in self.messaging.events),
-            subscribed=self.messaging.subscribed,
+            read_events=self.messaging.read_events,
             size_remedy=remedy,
             check=self._check_format if self.messaging.formats else None,
         )

@@ -4,6 +4,7 @@ SQLAlchemy's ``composite`` does not nest, and would need a method on the user's 
 are the only state here, so a rollback, a refresh or a merge needs no further care.
 """
 
+import copy
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -102,10 +103,12 @@ def _differs_when_stored(part: str | ValueLayout, given: object, kept: object) -
     if given is kept:
         return False
     if not isinstance(part, str):
-        given = part.flatten(given)
-        kept = part.flatten(kept)
+        before = part.flatten(given)
+        after = part.flatten(kept)
+        return any(_differs_when_stored(name, before[name], after[name]) for name in before)
     try:
-        return bool(given != kept)
+        # NaN, or an object that compares by identity, differs even from its own copy.
+        return bool(given != kept and given == copy.copy(given))
     except (TypeError, ValueError):  # an array in a custom column has no truth value
         return False
 

@@ -7,10 +7,11 @@ import types
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import attrs
 import orjson
+import pydantic
 import pytest
 
 from pragmatic_ddd._misuse import MisuseLog
@@ -119,3 +120,59 @@ def test_a_later_change_does_not_reach_a_collected_event(wrap):
     items.append(2)
 
     assert snapshot.value == wrap([1])
+
+
+def test_a_collected_value_keeps_its_behaviour():
+    row = type("NotedRow", (Row,), {})([1])
+    row.note = "urgent"
+    counts = types.MappingProxyType(collections.Counter())
+
+    snapshot = snapshot_of(event_class(Any)(aggregate_id="1", value=[row, counts]))
+
+    assert snapshot.value[0].note == "urgent"
+    assert snapshot.value[1]["missing"] == 0
+
+
+def validated_by(check, annotation):
+    @attrs.frozen
+    class Checked:
+        content: annotation = attrs.field(validator=lambda _owner, _field, value: check(value))
+
+    return Checked
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "check"),
+    [
+        (Sequence[int], (1,), hash),
+        (Path, Path((1,)), hash),
+        (dict[str, int], collections.Counter(), lambda counts: counts.total()),
+        (Mapping[str, int], collections.ChainMap(), lambda chain: chain.maps),
+        (Decimal, 1, lambda amount: amount * 1.5),
+        (str, Colour.RED, lambda colour: colour.name),
+    ],
+)
+def test_a_validator_must_accept_what_is_read(annotation, value, check):
+    strict = validated_by(check, annotation)
+    lenient = validated_by(repr, annotation)
+
+    ValueCodecs().codec(lenient).to_json(lenient(value))
+    with pytest.raises(ValueError, match="make the validators accept the declared types"):
+        ValueCodecs().codec(strict).to_json(strict(value))
+
+
+def test_a_pydantic_validator_must_accept_what_is_read():
+    class Route(pydantic.BaseModel):
+        stops: Annotated[Sequence[int], pydantic.AfterValidator(lambda row: hash(row) and row)]
+
+    with pytest.raises(ValueError, match="make the validators accept the declared types"):
+        ValueCodecs().codec(Route).to_json(Route(stops=(1,)))
+
+
+def test_writing_the_declared_type_runs_no_validator():
+    seen = []
+    kind = validated_by(seen.append, Sequence[int])
+
+    ValueCodecs().codec(tuple[Decimal, kind]).to_json((0, kind([1])))
+
+    assert seen == [[1]]

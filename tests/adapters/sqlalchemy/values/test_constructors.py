@@ -14,9 +14,9 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import DomainEvent, IUnitOfWork, Job
-from pragmatic_ddd.domain.constructor_check import has_custom_constructor
+from pragmatic_ddd.domain.constructor_check import has_custom_constructor, has_custom_validator
 from pragmatic_ddd.errors import EventSerializationError
-from pragmatic_ddd_app import Application
+from pragmatic_ddd_app import Application, JavaFormat
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType
 from tests.adapters.sqlalchemy.values.channels import (
@@ -28,6 +28,7 @@ from tests.adapters.sqlalchemy.values.channels import (
     through_event,
     through_job,
 )
+from tests.support import servers
 from tests.support.warning_codes import warning_codes
 
 CODE = "constructor-changes-value"
@@ -148,6 +149,9 @@ def test_a_constructor_that_changes_the_type_of_its_own_value_is_rejected():
         pytest.param(int, [1_800_000_000, 1_800_000_001], id="whole seconds"),
         pytest.param(dt.date, [dt.date(2026, 1, 1), dt.date(2026, 1, 2)], id="midnight"),
         pytest.param(tuple[int, ...], [(0, 8), (8, 0)], id="order of a set"),
+        pytest.param(dict[str, list[int]], [{"a": [0, 8]}, {"a": [8, 0]}], id="nested order"),
+        pytest.param(list[float], [[0.5], [0.49999999999999994]], id="rounded float"),
+        pytest.param(Decimal, [Decimal(1), Decimal(1) / 3 * 3], id="rounded decimal"),
     ],
 )
 def test_a_value_that_varies_only_warns(send, annotation, results, caplog):
@@ -192,6 +196,42 @@ def test_an_equal_amount_with_more_zeros_is_accepted(send, caplog):
 
     assert send(kind, kind(5)) == kind(5)
     assert CODE not in warning_codes(caplog)
+
+
+def test_equal_amounts_in_a_collection_are_accepted(caplog):
+    kind = converting(list[Decimal], lambda prices: [price * Decimal("1.0") for price in prices])
+
+    assert through_event(kind, kind([5])) == kind([5])
+    assert CODE not in warning_codes(caplog)
+
+
+@pytest.mark.parametrize("converter", [lambda _: float("nan"), lambda _: object()])
+def test_a_column_value_that_equals_nothing_does_not_warn(converter, caplog):
+    kind = converting(object, converter)
+
+    through_composite(kind, kind(None))
+
+    assert CODE not in warning_codes(caplog)
+
+
+def test_a_pydantic_validator_that_sorts_in_place_only_warns(caplog):
+    class Route(pydantic.BaseModel):
+        stops: Annotated[list[int], pydantic.BeforeValidator(lambda stops: stops.sort() or stops)]
+
+    route = Route(stops=[2])
+    route.stops.append(1)
+
+    assert through_event(Route, route).stops == [1, 2]
+    assert CODE in warning_codes(caplog)
+
+
+def test_an_event_that_java_would_receive_changed_is_rejected():
+    event = a_wrong_event()
+    java = JavaFormat({"Paid": type(event)}, send_to={type(event): "billing"})
+    broker = f"rocketmq://{servers.rocketmq_name_server()}"  # never contacted
+
+    with pytest.raises(EventSerializationError, match="constructor of Amount"):
+        delivered(event, subscribes=False, broker=broker, topic="paid", formats={"paid": java})
 
 
 @dataclasses.dataclass(eq=False)
@@ -244,3 +284,8 @@ def test_a_stored_row_still_loads_and_its_other_columns_can_change(is_composite)
 )
 def test_a_plain_class_is_not_rebuilt(kind):
     assert not has_custom_constructor(kind)
+
+
+@pytest.mark.parametrize("base", [DomainEvent, Job])
+def test_the_validators_of_the_standard_fields_need_no_check(base):
+    assert not has_custom_validator(class_with(base, int))
