@@ -125,9 +125,10 @@ def _may_be_refreshed(kind: type, field: str, value: object) -> bool:
 
 
 def is_minor_change(before: object, after: object) -> bool:
-    """Return whether stored values differ at most in order or by a rounding error, at any depth.
+    """Return whether stored values differ at most in order, padding or rounding, at any depth.
 
-    Working programs do this for only some values, with ``tuple(set(items))`` or ``x / sum(xs)``.
+    Working programs do this for only some values, with ``tuple(set(items))``,
+    ``text.strip()[:10]`` or ``x / sum(xs)``.
     """
     if isinstance(before, dict) and isinstance(after, dict):
         has_same_keys = before.keys() == after.keys()
@@ -136,6 +137,8 @@ def is_minor_change(before: object, after: object) -> bool:
         if sorted(map(repr, before)) == sorted(map(repr, after)):
             return True
         return len(before) == len(after) and all(map(is_minor_change, before, after))
+    if isinstance(before, str) and isinstance(after, str) and before.strip() == after.strip():
+        return True
     return repr(before) == repr(after) or _is_rounding_error(str(before), str(after))
 
 

@@ -152,6 +152,7 @@ def test_a_constructor_that_changes_the_type_of_its_own_value_is_rejected():
         pytest.param(dict[str, list[int]], [{"a": [0, 8]}, {"a": [8, 0]}], id="nested order"),
         pytest.param(list[float], [[0.5], [0.49999999999999994]], id="rounded float"),
         pytest.param(Decimal, [Decimal(1), Decimal(1) / 3 * 3], id="rounded decimal"),
+        pytest.param(str, ["a teapots ", "a teapots"], id="cut at a space"),
     ],
 )
 def test_a_value_that_varies_only_warns(send, annotation, results, caplog):
