@@ -20,17 +20,12 @@ from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, Unknow
 
 _misuse = MisuseLog(__name__)
 
-_RECEIPTS = 100
 _MAX_WAIT_SECONDS = 600.0  # the broker may have been replaced, and never return
 
 
 def receipt_of(receipt: SendReceipt, topic: str) -> Receipt:
-    """Return the outbox's receipt. It is a stored format, from which the guard reads the topic."""
+    """Return the outbox's receipt. It is a stored format, from which the store reads the topic."""
     return Receipt(f"{receipt.message_id} at offset {receipt.queue_offset} on {topic}")
-
-
-def _names_topic(receipt: str, topic: str) -> bool:
-    return " at offset " in receipt and receipt.endswith(f" on {topic}")
 
 
 @attrs.define(eq=False)
@@ -47,13 +42,13 @@ class TopicGuard:
         """Return why the events of these aggregates must wait, or ``None`` to send them."""
         if topic not in self._used_topics:
             try:
-                receipts = send.latest_receipts(_RECEIPTS)
+                latest_topics = send.latest_topics("rocketmq")
             except OutboxStoreError as error:
                 return NoRouteError(
                     f"topic {topic} has no route, and the outbox's receipts, which show whether it "
                     f"is new, cannot be read: {error}"
                 )
-            if not any(_names_topic(receipt, topic) for receipt in receipts):
+            if topic not in latest_topics:
                 return None
             self._used_topics.add(topic)
         if send.waited_seconds(aggregate_ids) < _MAX_WAIT_SECONDS:

@@ -61,10 +61,10 @@ from pragmatic_ddd_sqlalchemy.store.destination import DestinationRecords
 from pragmatic_ddd_sqlalchemy.store.head_start import HEAD_START_SECONDS, RetryHeadStart
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
-from pragmatic_ddd_sqlalchemy.store.latest_receipts import read_latest_receipts
 from pragmatic_ddd_sqlalchemy.store.listener import Listener
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
 from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
+from pragmatic_ddd_sqlalchemy.store.receipts import read_latest_topics
 from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DDL, MAX_RECEIPT_LENGTH, outbox_message
 from pragmatic_ddd_sqlalchemy.transactions import (
     NoSharedTransactions,
@@ -411,10 +411,10 @@ class SqlAlchemyOutboxStore:
         entries = self._entries(self._dialect.statements.find, {"message_id": message_id})
         return entries[0] if entries else None
 
-    def _latest_receipts(self, limit: int) -> list[str]:
-        """See ``SendContext.latest_receipts``."""
-        return self._store_transactions.read(
-            lambda connection: read_latest_receipts(connection, self.table, limit)
+    def _latest_topics(self, broker: str) -> set[str]:
+        """See ``SendContext.latest_topics``. On a lagging replica, a used topic could look new."""
+        return self._store_transactions.read_latest(
+            lambda connection: read_latest_topics(connection, self.table, broker)
         )
 
     def replay(self, message_ids: Sequence[str], *, out_of_order: bool = False) -> int:

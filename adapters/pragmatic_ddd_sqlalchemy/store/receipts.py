@@ -10,6 +10,7 @@ from pragmatic_ddd.application.outbox.destination.identity import IN_PROCESS
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd_sqlalchemy.rows import utc
+from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 
 GROUP = "group"
 
@@ -60,6 +61,12 @@ def read_sends(
             sent_at = utc(row.sent_at)
             sends.append(Send(sent_at=sent_at, event_type=row.event_type, kind=kind, topic=topic))
     return sends
+
+
+def read_latest_topics(connection: sa.Connection, outbox: sa.Table, broker: str) -> set[str]:
+    """Return the topics of the latest sends that went to one kind of broker."""
+    sends = read_sends(connection, outbox, until=database_time(connection, outbox))
+    return {send.topic for send in sends if send.kind == broker and send.topic}
 
 
 def _parse(receipt: str) -> tuple[str, str | None] | None:

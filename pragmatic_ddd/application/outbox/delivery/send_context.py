@@ -18,7 +18,7 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 
 class _IReceiptStore(Protocol):
     @abstractmethod
-    def _latest_receipts(self, limit: int) -> Sequence[str]: ...
+    def _latest_topics(self, broker: str) -> Collection[str]: ...
 
 
 @attrs.define(eq=False)
@@ -35,15 +35,18 @@ class SendContext:
     heads: Sequence[ClaimedMessage]
     monotonic: Callable[[], float]
 
-    def latest_receipts(self, limit: int) -> Sequence[str]:
-        """Return the receipts of the latest sent rows, or none if the store cannot list them.
+    def latest_topics(self, broker: str) -> Collection[str]:
+        """Return the topics in the latest 100 receipts, or none if the store cannot list them.
+
+        Args:
+            broker: The kind of broker whose topics count, such as ``rocketmq``.
 
         Raises:
             OutboxStoreError: The database failed.
         """
         if not offers(self.store, _IReceiptStore):
             return ()
-        return self.store._latest_receipts(limit)  # noqa: SLF001
+        return self.store._latest_topics(broker)  # noqa: SLF001
 
     def waited_seconds(self, aggregate_ids: Collection[str]) -> float:
         """Return the age of the oldest message that the call sends for these aggregates."""
