@@ -43,6 +43,8 @@ def test_an_in_process_event_manager_needs_a_subscriber(kind, subscribes, expect
 
     assert RelayService(application=application).run_once() == 0
     assert warning_codes(caplog) == expected
+    warnings = [record for record in caplog.records if "no subscriber in" in record.message]
+    assert all(record.name.startswith("pragmatic_ddd_relay.") for record in warnings)
 
 
 def test_a_relay_without_a_service_warns_once(caplog):

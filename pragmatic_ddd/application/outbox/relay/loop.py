@@ -341,7 +341,6 @@ class OutboxRelay:
             warn_of_no_subscribers(self.store, self.publisher)
 
     def _run_rounds(self) -> None:
-        self._check_subscribers_once()
         errors = RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics)
         while not self._stopping:
             self._wake_up.clear()
@@ -364,6 +363,7 @@ class OutboxRelay:
             self._rounds.end()
             self._drained_at = time.monotonic()
             return _REFUSED_SLEEP
+        self._check_subscribers_once()
         copies = self._copies
         if copies is None or not copies.is_available():
             return self._claim_round(may_prefetch=True)

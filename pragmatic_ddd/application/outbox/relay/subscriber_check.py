@@ -6,7 +6,8 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.outbox.config import mode_of
 from pragmatic_ddd.ports import IOutboxStore, IStoredEventPublisher, ISubscriberRegistry, OutboxMode
 
-_misuse = MisuseLog(__name__)
+# Released programs configure this warning through the package that exports ``RelayService``.
+_misuse = MisuseLog("pragmatic_ddd_relay.service")
 
 
 def warn_of_no_subscribers(store: IOutboxStore, publisher: IStoredEventPublisher) -> None:

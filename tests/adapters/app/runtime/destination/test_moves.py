@@ -85,6 +85,17 @@ def test_a_hand_wired_relay_claims_nothing(deployment):
     assert (deployment.row(label).status, deployment.row(label).attempts) == ("PENDING", 0)
 
 
+def test_a_refused_relay_does_not_report_that_it_drops_events(deployment, caplog):
+    deployment.serve("group:shop").shutdown()
+    deployment.add_waiting_row()
+    events = InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry(Step)))
+
+    with events, OutboxRelay(store=deployment.app("in-process").store, publisher=events) as relay:
+        eventually(lambda: "rows are waiting" in relay.check_health().detail)
+
+    assert "no-subscribers" not in warning_codes(caplog)
+
+
 def test_a_hand_wired_relay_holds_a_lease_until_its_shutdown(deployment):
     with hand_wired_relay(deployment) as relay:
         eventually(lambda: relay.check_health().is_ready)
