@@ -99,9 +99,16 @@ def register_core_services(
             container.register(service, factory=once.get, scope=punq.Scope.singleton)
 
 
-def is_registered(container: punq.Container, service: type) -> bool:
-    """Return whether a service is registered, without creating it."""
-    return _Registrations(container).has(service)
+def registered_provider(container: punq.Container, service: type) -> object | None:
+    """Return the instance, class or function that provides a service, without creating anything."""
+    registrations = container.registrations.build_context(service).all_registrations(service)
+    if not registrations:
+        return None
+    builder = registrations[-1].builder
+    # punq wraps an instance in a function of its own.
+    is_instance = getattr(builder, "__module__", None) == punq.__name__
+    provider: object = builder() if is_instance else builder
+    return provider
 
 
 @attrs.define(eq=False)

@@ -3,10 +3,9 @@
 They take effect in a hand-wired root. Obeying them here would change released programs.
 """
 
-import inspect
 import logging
 from collections.abc import Collection, Iterator
-from typing import Any
+from typing import cast
 
 import punq
 
@@ -24,7 +23,7 @@ from pragmatic_ddd.ports import (
 from pragmatic_ddd_app.wiring.arguments import SETTINGS_ARGUMENT
 from pragmatic_ddd_app.wiring.messaging import Messaging
 from pragmatic_ddd_app.wiring.outbox import Wiring
-from pragmatic_ddd_punq.core_services import is_registered
+from pragmatic_ddd_punq.core_services import registered_provider
 
 _logger = logging.getLogger(__name__)
 _misuse = MisuseLog(__name__)
@@ -84,28 +83,28 @@ def _ports_of(wiring: Wiring, roles: Collection[str]) -> Iterator[tuple[type, st
 
 
 def _is_ignored(container: punq.Container, port: type, used: object, messaging: Messaging) -> bool:
+    """Decide without calling a factory, which may connect, or need what is set up later."""
     try:
-        if not is_registered(container, port):
+        provider = registered_provider(container, port)
+        if provider is None or provider is used:
             return False
-        # An event manager's factory may connect, so it is not called.
-        return used is None or _differs(container, port, used, messaging)
-    except Exception as error:  # noqa: BLE001  # it may need a handler's session or message
+        if port is IConfigurationSource:
+            return _has_ignored_settings(provider, messaging.settings)
+    except Exception as error:  # noqa: BLE001  # a check must not fail the start
         _logger.debug("could not check the container's %s: %r", port.__name__, error)
         return False
-
-
-def _differs(container: punq.Container, port: type, used: object, messaging: Messaging) -> bool:
-    registered: Any = container.resolve(port)
-    if inspect.iscoroutine(registered):  # only a handler's call runs an async factory
-        registered.close()
-        return False
-    if registered is used or type(registered) is NoMetrics:
-        return False
-    if port is IConfigurationSource:  # the service may keep its own settings there
-        keys = [key for key in map(str, keys_of(registered)) if key.startswith(_LIBRARY_PREFIXES)]
-        return any(registered.get(key) != messaging.settings.get(key) for key in keys)
-    is_default = port is IEventSerializer and not messaging.has_custom_serializer
-    if is_default or type(registered) is not type(used):
+    if port is IEventSerializer and not messaging.has_custom_serializer:
         return True
-    # The argument may be another instance from a registration that is not a singleton.
-    return container.resolve(port) is registered
+    if isinstance(provider, type):  # the argument may have been resolved from this registration
+        return provider not in (NoMetrics, type(used))
+    # A function may return the adapter in use, such as ``app.event_manager``.
+    return not callable(provider) and type(provider) is not NoMetrics
+
+
+def _has_ignored_settings(provider: object, used: IConfigurationSource) -> bool:
+    """Compare only the library's keys, because the service may keep its own settings there."""
+    if callable(provider):
+        return False
+    settings = cast("IConfigurationSource", provider)
+    keys = [key for key in map(str, keys_of(settings)) if key.startswith(_LIBRARY_PREFIXES)]
+    return any(settings.get(key) != used.get(key) for key in keys)

@@ -40,12 +40,7 @@ def start_and_stop(app):
         (IEventSerializer, a_serializer, "serializer="),
         (IOutboxStore, InMemoryOutboxStore, "store="),
         (IEventMetrics, CountingMetrics, "metrics="),
-        (IEventManager, lambda: pytest.fail("it could connect"), "event_manager="),
-        (
-            IConfigurationSource,
-            lambda: MappingConfigurationSource({"outbox.grace": "1h"}),
-            "settings=",
-        ),
+        (IEventManager, InMemoryEventManager, "event_manager="),
     ],
 )
 def test_a_port_that_is_only_in_the_container_is_reported(engine, caplog, port, factory, argument):
@@ -53,6 +48,16 @@ def test_a_port_that_is_only_in_the_container_is_reported(engine, caplog, port, 
 
     assert warning_codes(caplog) == ["ignored-port"]
     assert argument in caplog.text
+
+
+def test_outbox_settings_that_are_only_in_the_container_are_reported(engine, caplog):
+    settings = MappingConfigurationSource({"outbox.grace": "1h"})
+    container = punq.Container().register(IConfigurationSource, instance=settings)
+
+    start_and_stop(an_app(engine, container=container))
+
+    assert warning_codes(caplog) == ["ignored-port"]
+    assert "settings=" in caplog.text
 
 
 def test_a_second_serializer_of_the_same_class_is_reported(engine, caplog):
@@ -70,21 +75,23 @@ def test_ports_in_use_and_the_services_own_settings_are_not_reported(engine, cap
     register_core_services(container)
     app = an_app(engine, container=container, serializer=container.resolve(IEventSerializer))
     container.register(IOutboxStore, instance=app.store)
+    container.register(IEventManager, lambda: app.event_manager)
 
     start_and_stop(app)
 
     assert warning_codes(caplog) == []
 
 
-def test_a_port_that_cannot_be_created_does_not_fail_the_start(engine, caplog):
-    async def open_metrics():
-        return CountingMetrics()
+@pytest.mark.parametrize("scope", punq.Scope)
+def test_the_check_calls_no_factory(engine, caplog, scope):
+    calls = []
+    container = punq.Container()
+    for port in (IEventSerializer, IOutboxStore, IEventMetrics, IConfigurationSource):
+        container.register(port, lambda: calls.append("created"), scope=scope)
 
-    container = punq.Container().register(IEventMetrics, open_metrics)
-    container.register(IEventSerializer, OrjsonEventSerializer)  # lacks its registry
+    start_and_stop(an_app(engine, container=container, serializer=a_serializer()))
 
-    start_and_stop(an_app(engine, container=container))
-
+    assert calls == []
     assert warning_codes(caplog) == []
 
 
