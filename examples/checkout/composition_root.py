@@ -23,9 +23,11 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
     container = punq.Container()
     container.register(domain.IOrderRepository, SqlAlchemyOrderRepository)
     container.register(PaymentTerms, instance=PaymentTerms(settings.payment_timeout))
+    has_one_writer = settings.database_url.startswith("sqlite")
+    pool = {} if has_one_writer else {"pool_size": 12}  # eight handlers, and some requests
     app = Application.service(
         "shop",
-        create_async_engine(settings.database_url),
+        create_async_engine(settings.database_url, **pool),
         metadata=metadata,
         events=[*contracts.EVENTS, *domain.EVENTS, domain.PaymentOverdue],
         broker=settings.broker_url,
@@ -38,7 +40,6 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
         routers=[router for name, router in ROUTERS.items() if settings.runs(name)],
     )
     if settings.runs("orders"):
-        has_one_writer = app.engine.dialect.name == "sqlite"
         app.saga(
             domain.Checkout,
             topic={domain.PaymentOverdue: None},  # a timeout comes from no topic

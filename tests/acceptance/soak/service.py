@@ -18,8 +18,8 @@ logging.getLogger("pragmatic_ddd.application.durable.call_log").setLevel(logging
 
 engine = sa.create_engine(
     os.environ["SOAK_DATABASE"],
-    pool_size=5,
-    max_overflow=15,
+    pool_size=10,  # the total concurrency of the subscribers
+    max_overflow=10,
     # The server has no TLS, but PyMySQL would load 0.8 MB of CA certificates for each connection.
     # glibc keeps that memory for each thread that has connected, which would hide a real leak.
     connect_args={"ssl_disabled": True},
