@@ -21,6 +21,6 @@ def warn_of_no_subscribers(store: IOutboxStore, publisher: IStoredEventPublisher
             "the relay's %s has no subscriber in this process, so events are marked as sent "
             "without being delivered: give the relay a broker's event manager, or register "
             "the subscribers before it starts. Then recover those events with "
-            "`pragmatic-ddd resend`",
+            "`pragmatic-ddd resend`, which takes --database and --since",
             publisher.__class__.__name__,
         )
