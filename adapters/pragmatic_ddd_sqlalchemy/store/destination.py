@@ -46,7 +46,7 @@ class DestinationRow:
     """Reads and writes the record of one outbox, in the caller's transaction.
 
     Attributes:
-        can_store: Whether the timers table is usable, or ``None`` until ``read`` has looked.
+        can_store: Whether ``read`` has found a usable timers table.
     """
 
     def __init__(self, outbox: sa.Table) -> None:
@@ -55,11 +55,11 @@ class DestinationRow:
         self._key = {"owner_key": hashed_key(_MARKER, outbox.name), "name": _MARKER}
         self._select = TableSql(self._tables.timers, f"SELECT {{now}}, ({_PAYLOAD})")
         self._lock = TableSql(self._tables.timers, f"{_PAYLOAD} {{for_update}}")
-        self.can_store: bool | None = None
+        self.can_store = False
 
     def read(self, connection: sa.Connection, own: Destination | None = None) -> OutboxState:
         """Return the stored record, or else what the receipts show."""
-        if self.can_store is None:
+        if not self.can_store:
             self.can_store = self._has_timers(connection) and self._is_beside_outbox(connection)
         if not self.can_store:
             return self._from_receipts(connection, own, database_time(connection, self._outbox))
@@ -145,7 +145,7 @@ class DestinationRow:
         self, connection: sa.Connection, own: Destination | None, now: dt.datetime
     ) -> OutboxState:
         state = OutboxState(
-            now=now.timestamp(), record=None, is_stored=False, can_store=bool(self.can_store)
+            now=now.timestamp(), record=None, is_stored=False, can_store=self.can_store
         )
         if own is not None and own.derived_name is None:  # it would not recognize its own receipts
             return state
@@ -225,7 +225,7 @@ class DestinationRecords:
         except OutboxStoreError as error:
             if not is_permanent_failure(error):
                 raise
-            self._row.can_store = None  # the table or the grant may be gone
+            self._row.can_store = False  # the table or the grant may be gone
             return None
 
 

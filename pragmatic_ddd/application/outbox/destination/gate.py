@@ -208,6 +208,9 @@ class DestinationGate:
             self._keep(last)
             return
         first = last.first_state or state
+        if first.can_store and not state.can_store:  # a migration may have renamed the table
+            self._keep(last)
+            return
         if state.can_store:
             state = self._store_change(state)
         else:

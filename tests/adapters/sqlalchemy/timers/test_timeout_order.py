@@ -251,7 +251,9 @@ def test_after_a_database_outage_timeouts_wait_for_the_outbox(new_engine, databa
                 due_at=dt.datetime.now(dt.UTC) + HOUR / 60,
             )
             with database.begin() as connection:
-                connection.exec_driver_sql("UPDATE unavailable SET fire_at = created_at")
+                connection.exec_driver_sql(
+                    "UPDATE unavailable SET fire_at = created_at WHERE fire_at IS NOT NULL"
+                )
         finally:
             rename("unavailable", "durable_timer")
         eventually(lambda: app.health().components["timers"].is_ready)

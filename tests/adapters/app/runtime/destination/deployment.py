@@ -77,6 +77,10 @@ class Deployment:
         assert self.arrival(self.commit(app)) == program
         return app
 
+    def send_eagerly(self, app, program):
+        """Another process's relay can take a row that was not claimed on insert, so repeat."""
+        eventually(lambda: self.arrival(self.commit(app)) == program)
+
     def commit(self, app):
         label = chr(ord("a") + next(self._numbers))
         publish(app, label)

@@ -44,7 +44,7 @@ def test_the_earlier_destination_displaces_a_stray_until_it_stops(deployment, ca
     eventually(lambda: is_refused(stray))
     assert (stray.health().is_live, stray.health().is_ready) == (True, False)
     assert "sends to group:shop" in stray.health().components["relay"].detail
-    assert deployment.arrival(deployment.commit(stray)) == "in-process"
+    deployment.send_eagerly(stray, "in-process")
     assert deployment.arrival(deployment.add_waiting_row()) == "group:shop"
     assert "takes them back for group:shop" in caplog.text
     production.shutdown()
@@ -165,7 +165,7 @@ def test_without_the_table_a_newcomer_gives_way_to_later_receipts(deployment):
     web = deployment.serve("redis:shop", durable=False, roles="write")
     stray = deployment.start("redis:typo", durable=False)
 
-    deployment.commit(web)
+    deployment.send_eagerly(web, "redis:shop")
 
     eventually(lambda: is_refused(stray))
     assert web.health().is_ready
@@ -269,6 +269,17 @@ def test_a_program_without_durable_subscribers_does_not_need_the_table(deploymen
         assert deployment.arrival(deployment.commit(app)) == "in-process"
 
 
+def test_a_sender_keeps_checking_after_the_table_was_missing(deployment):
+    app = deployment.serve("in-process")
+    deployment.execute("ALTER TABLE durable_timer RENAME TO migrating")
+    app._lifecycle.runtime._gate._renew()
+    deployment.execute("ALTER TABLE migrating RENAME TO durable_timer")
+
+    deployment.start("group:shop", {"outbox.previous-destination": "in-process"})
+
+    eventually(lambda: is_refused(app))
+
+
 def test_doctor_compares_the_destination(deployment):
     def status(program, settings=()):
         results = deployment.app(program, settings).run_checks(skip=set(CHECKS) - {"destination"})
@@ -299,13 +310,15 @@ def test_a_sender_that_is_not_compared_is_reported_by_its_receipts(deployment, c
     production = deployment.serve("redis:shop")
     watch = production._lifecycle.runtime._receipts.job
     settings = {"event.topic.durable.step": f"billing{deployment.suffix}"}
-    other = deployment.serve("redis:billing", settings, roles="write")
+    other = deployment.start("redis:billing", settings, roles="write")
+    deployment.send_eagerly(other, "redis:billing")
     watch.work()
-    assert deployment.arrival(deployment.commit(other)) == "redis:billing"
+    deployment.send_eagerly(other, "redis:billing")
     watch.work()
     assert warning_codes(caplog) == []  # it could still be a rolling deploy
 
     monkeypatch.setattr(destination_checks, "_DEPLOY_TIME", dt.timedelta(seconds=-1))
+    deployment.send_eagerly(other, "redis:billing")
     watch.work()
     watch.work()
 
