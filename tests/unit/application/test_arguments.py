@@ -149,7 +149,8 @@ def test_an_invalid_argument_is_named_at_construction(
 @pytest.mark.parametrize("config", [OutboxRelayConfig, EagerPoolConfig, LocalEventManagerConfig])
 def test_a_setting_of_another_type_is_named(config: type[attrs.AttrsInstance]) -> None:
     for field in attrs.fields(config):
-        text = b"3" if isinstance(field.default, str) else "3"
+        takes_text = isinstance(field.default, str) or field.type == str | None
+        text = b"3" if takes_text else "3"
         for wrong in (text, 1.5, 1 if field.type is bool else True):
             with pytest.raises(TypeError, match=rf"^{field.name} = {wrong!r}: expected an? "):
                 config(**{field.name: wrong})
