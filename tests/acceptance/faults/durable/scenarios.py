@@ -164,5 +164,5 @@ SCENARIOS: dict[str, Callable[[Run], None]] = {
     "bulks": bulks,
     "kill_plain_constructor": functools.partial(_kill, "before_single_commit"),
 }
-# The workers of 0.7.0 use the plain constructor, and the current ones must share their group.
-WITH_PLAIN_CONSTRUCTOR = ("kill_plain_constructor", "mixed_releases", "bulks")
+# The bulk worker uses the plain constructor, and the writer must share its group.
+WITH_PLAIN_CONSTRUCTOR = ("kill_plain_constructor", "bulks")
