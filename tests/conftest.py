@@ -182,7 +182,7 @@ def _skip_or_fail(service: str) -> None:
 @pytest.fixture(autouse=True)
 def _dismiss_unstored_events():
     """The garbage collector must not report the events of an earlier test in this test's log."""
-    if unstored := sys.modules.get("pragmatic_ddd_sqlalchemy.session.unstored"):
+    if unstored := sys.modules.get("pragmatic_ddd_sqlalchemy.session.lost_events.unstored"):
         unstored.dismiss_all()
 
 

@@ -16,7 +16,7 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import IRepository
 from pragmatic_ddd_sqlalchemy import Repository, SqlAlchemyProjectionMaterializer
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
-from pragmatic_ddd_sqlalchemy.session.loading import load_whole
+from pragmatic_ddd_sqlalchemy.session.structure.loading import load_whole
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 SavedT_contra = TypeVar("SavedT_contra", bound=AggregateRoot, contravariant=True)

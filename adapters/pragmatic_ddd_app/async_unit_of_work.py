@@ -14,8 +14,8 @@ from pragmatic_ddd.ports import DryRunResult, IRepository
 from pragmatic_ddd_app.async_bridges import IAsyncRepository, as_sync_repository, with_children
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.errors import unwrapped_translated
-from pragmatic_ddd_sqlalchemy.event_loops import uninterrupted
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import uninterrupted
+from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 T = TypeVar("T")

@@ -7,7 +7,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.orm import scoped_session
 
-from pragmatic_ddd_sqlalchemy.session.attachment import hold_outbox_elsewhere
+from pragmatic_ddd_sqlalchemy.session.commit.attachment import hold_outbox_elsewhere
 
 _HOLDERS = "pragmatic_ddd.outboxes"  # a key in ``Flask.extensions``
 

@@ -18,7 +18,7 @@ from pragmatic_ddd.application.message_context import MessageContext
 from pragmatic_ddd.domain.callables import is_async, takes_arguments
 from pragmatic_ddd.errors import InboxUnavailableError
 from pragmatic_ddd_app.session_scope import SessionScope
-from pragmatic_ddd_sqlalchemy.event_loops import can_await, uninterrupted
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await, uninterrupted
 
 Manager: TypeAlias = AbstractContextManager[object] | AbstractAsyncContextManager[object]
 OuterMiddleware: TypeAlias = Callable[[MessageContext], Manager]

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_app.wiring.sessions import Sessions
-from pragmatic_ddd_sqlalchemy.event_loops import running_loop
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import running_loop
 
 _innermost: "ContextVar[RunningCall | None]" = ContextVar("running_call", default=None)
 

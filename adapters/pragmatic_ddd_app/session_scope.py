@@ -24,8 +24,8 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translated,
     unconfirmed_commit_reported,
 )
-from pragmatic_ddd_sqlalchemy.session.commit_checks import check_before_commit
-from pragmatic_ddd_sqlalchemy.session.unstored import OWNED_BY_HANDLER
+from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import check_before_commit
+from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER
 
 ScopedSession: TypeAlias = scoped_session[Any] | async_scoped_session[Any]
 

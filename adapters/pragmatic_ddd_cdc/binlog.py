@@ -15,7 +15,7 @@ from pragmatic_ddd_cdc.transaction_log import LogState, TableName, execute, writ
 from pragmatic_ddd_cdc.transforms import regex_literal
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 
 _DENIED = 1227
 _DAY_SECONDS = 86_400

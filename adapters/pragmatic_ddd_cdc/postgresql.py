@@ -13,7 +13,7 @@ from pragmatic_ddd_cdc.errors import CdcError
 from pragmatic_ddd_cdc.heartbeat import HAS_OTHER_SLOT, heartbeat_query
 from pragmatic_ddd_cdc.transaction_log import APPLY, LogState, TableName, write
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 
 _MIB = 1024 * 1024
 _MAX_RETAINED_BYTES = 1024 * _MIB

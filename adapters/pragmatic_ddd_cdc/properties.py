@@ -11,7 +11,7 @@ from pragmatic_ddd_cdc.config import MAX_NAME_LENGTH, CdcConfig
 from pragmatic_ddd_cdc.transaction_log import ITransactionLog
 from pragmatic_ddd_cdc.transforms import COLUMNS, TYPES, regex_literal, routed_topic, routes_of
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 
 _TEXT_CONVERTER = "org.apache.kafka.connect.storage.StringConverter"
 _REQUEST_OVERHEAD_BYTES = 4096

@@ -63,7 +63,7 @@ from pragmatic_ddd_cli.terminal import (
 from pragmatic_ddd_sqlalchemy.operations import (
     MessageFilter,
 )
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
 from pragmatic_ddd_sqlalchemy.tables import DDL

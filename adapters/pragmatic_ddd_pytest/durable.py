@@ -54,8 +54,8 @@ from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
 from pragmatic_ddd_sqlalchemy.operations.event_progress import AwaitedEvent, EventProgress
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 
 _MAX_STEPS = 2000
 _MAX_FIRINGS = 100  # at one instant

@@ -18,9 +18,9 @@ from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_pytest.joining import listening_to_sessions, sessions_redirected
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite, root_engine
-from pragmatic_ddd_sqlalchemy.session.attachment import _ATTACHMENT, outbox_holder
-from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.commit.attachment import _ATTACHMENT, outbox_holder
+from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
 
 

@@ -33,7 +33,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import translated
-from pragmatic_ddd_sqlalchemy.event_loops import running_loop
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import running_loop
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter
 
 _logger = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from pragmatic_ddd_pytest.rows import has_begun_in_sqlite
 from pragmatic_ddd_sqlalchemy.backends.connection_options import reads_only
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
 from pragmatic_ddd_sqlalchemy.connections.redirects import redirecting
-from pragmatic_ddd_sqlalchemy.event_loops import can_await
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 
 
 @attrs.define(kw_only=True, eq=False)

@@ -19,11 +19,11 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
 from pragmatic_ddd_pytest.joining import listening_to_sessions
-from pragmatic_ddd_sqlalchemy.session.children import parent_links
-from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
-from pragmatic_ddd_sqlalchemy.session.fingerprints import Comparison, compare, fingerprint
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
-from pragmatic_ddd_sqlalchemy.session.unmapped_fields import installed_attributes
+from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import Comparison, compare, fingerprint
+from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.structure.children import parent_links
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import installed_attributes
+from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 
 _CHECK_STORED = "pragmatic_ddd.check_stored"  # a key in Column.info
 _COLUMN_FIX = (

@@ -53,8 +53,8 @@ from pragmatic_ddd_pytest.sequences import RedirectedSequences
 from pragmatic_ddd_pytest.stored_values import StoredValueCheck
 from pragmatic_ddd_pytest.waiting import DeliveringEventWaiter
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
-from pragmatic_ddd_sqlalchemy.event_loops import call_on, can_await, running_loop
 from pragmatic_ddd_sqlalchemy.operations.event_progress import AwaitedEvent
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import call_on, can_await, running_loop
 
 if TYPE_CHECKING:
     from pragmatic_ddd_app.runtime.broadcast import ApplicationMessenger

@@ -13,8 +13,8 @@ from pragmatic_ddd_app.registry.durable import DurableSetup
 from pragmatic_ddd_pytest.rows import RecordedRows, Transactions
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows
 from pragmatic_ddd_sqlalchemy.timers.store import message_in
 from pragmatic_ddd_sqlalchemy.timers.timeout_holds import is_not_held
 

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd_sqlalchemy.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.operations.event_progress import AwaitedEvent
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 
 _LOCK_POLL_SECONDS = 0.001
 

@@ -28,7 +28,7 @@ from sqlalchemy.dialects import mysql
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
-from pragmatic_ddd_sqlalchemy.outbox_indexes import (
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     GENERATED,
     GENERATED_KEYS,
     MYSQL,

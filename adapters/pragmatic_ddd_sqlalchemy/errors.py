@@ -42,8 +42,11 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 from pragmatic_ddd_sqlalchemy.backends.selection import ERROR_CLASSIFIERS
-from pragmatic_ddd_sqlalchemy.error_origins import is_from_commit, is_unwrapped_driver_error
-from pragmatic_ddd_sqlalchemy.error_types import (
+from pragmatic_ddd_sqlalchemy.primitives.error_origins import (
+    is_from_commit,
+    is_unwrapped_driver_error,
+)
+from pragmatic_ddd_sqlalchemy.primitives.error_types import (
     ColumnValueError,
     InsertDisconnectedError,
     InvalidValueError,

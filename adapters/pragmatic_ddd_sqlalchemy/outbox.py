@@ -51,14 +51,14 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
 )
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
-from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle, attach_to
-from pragmatic_ddd_sqlalchemy.session.commit_checks import (
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
+from pragmatic_ddd_sqlalchemy.session.commit.attachment import adopt_idle, attach_to
+from pragmatic_ddd_sqlalchemy.session.commit.writer import IEagerPath, IJobSubscribers, OutboxWriter
+from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import (
     register_outbox,
     watch_unattached_sessions,
 )
-from pragmatic_ddd_sqlalchemy.session.tracking import Attachment, OutboxSession
-from pragmatic_ddd_sqlalchemy.session.writer import IEagerPath, IJobSubscribers, OutboxWriter
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.session.tracking.work import Attachment, OutboxSession
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 

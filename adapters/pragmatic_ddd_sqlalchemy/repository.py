@@ -27,12 +27,18 @@ from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.domain.invariants import check_invariants
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
-from pragmatic_ddd_sqlalchemy.keys import identity_of, key_values
-from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle
-from pragmatic_ddd_sqlalchemy.session.data_sync import sync_before_delete, sync_before_write
-from pragmatic_ddd_sqlalchemy.session.mutations import flag_possible_changes, track_mutations
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
-from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
+from pragmatic_ddd_sqlalchemy.session.commit.attachment import adopt_idle
+from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import (
+    sync_before_delete,
+    sync_before_write,
+)
+from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
+from pragmatic_ddd_sqlalchemy.session.in_place.mutations import (
+    flag_possible_changes,
+    track_mutations,
+)
+from pragmatic_ddd_sqlalchemy.session.structure.keys import identity_of, key_values
+from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 

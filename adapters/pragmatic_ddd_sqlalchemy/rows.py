@@ -19,7 +19,7 @@ from pragmatic_ddd.ports.outbox_message import (
     OutboxMessage,
     OutboxStatus,
 )
-from pragmatic_ddd_sqlalchemy.error_types import RefusedByDatabaseError
+from pragmatic_ddd_sqlalchemy.primitives.error_types import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.tables import (
     ERASED,
     MAX_ERROR_LENGTH,

@@ -20,10 +20,10 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import AnyType, ICatal
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import check_sync_engine, read_only
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of, server_problem
+from pragmatic_ddd_sqlalchemy.connections.row_security import warn_of_hidden_rows
 from pragmatic_ddd_sqlalchemy.errors import translated
-from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
-from pragmatic_ddd_sqlalchemy.row_security import warn_of_hidden_rows
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.tables import (
     BURST_DDL,
     DDL,

@@ -34,7 +34,7 @@ from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset
 from pragmatic_ddd_sqlalchemy.connections.redirects import effective_engine, redirect_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
-from pragmatic_ddd_sqlalchemy.event_loops import can_await, running_loop, sleep
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await, running_loop, sleep
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH, id_segment_table
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 

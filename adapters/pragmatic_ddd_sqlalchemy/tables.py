@@ -18,7 +18,7 @@ from sqlalchemy.dialects import mysql
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
-from pragmatic_ddd_sqlalchemy.outbox_indexes import (
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     BLOCKING,
     DUE,
     FAILED,

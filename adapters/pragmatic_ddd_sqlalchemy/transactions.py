@@ -46,7 +46,6 @@ from pragmatic_ddd_sqlalchemy.connections.redirects import effective_engine
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
-from pragmatic_ddd_sqlalchemy.error_types import StoreOutcomeUnknownError
 from pragmatic_ddd_sqlalchemy.errors import (
     commit_translated,
     is_conflict,
@@ -55,7 +54,8 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_unconfirmed_commit,
     translated,
 )
-from pragmatic_ddd_sqlalchemy.event_loops import sleep
+from pragmatic_ddd_sqlalchemy.primitives.error_types import StoreOutcomeUnknownError
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 
 T = TypeVar("T")
 _Begin = Callable[[sa.Connection], AbstractContextManager[object]]

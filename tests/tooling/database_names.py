@@ -21,7 +21,7 @@ BACKENDS = "pragmatic_ddd_sqlalchemy/backends"
 EXCEPTIONS: Mapping[str, str] = {
     "pragmatic_ddd_sqlalchemy/backends/selection.py": "It selects the back end.",
     "pragmatic_ddd_sqlalchemy/tables.py": "It defines tables, which the back ends import.",
-    "pragmatic_ddd_sqlalchemy/outbox_indexes.py::MYSQL": "The table definitions use it.",
+    "pragmatic_ddd_sqlalchemy/primitives/outbox_indexes.py::MYSQL": "The table definitions use it.",
     "pragmatic_ddd_sqlalchemy/autogenerate.py": "It mirrors the table definitions for Alembic.",
     "pragmatic_ddd_sqlalchemy/schema.py::_is_sufficient": "It reads a length from a type variant.",
     "pragmatic_ddd_sqlalchemy/connections/engine.py": "Its public functions set up SQLite engines.",

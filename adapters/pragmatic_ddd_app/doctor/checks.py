@@ -67,7 +67,10 @@ from pragmatic_ddd_sqlalchemy.operations.doctor.checks import (
 from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import CheckSkippedError
 from pragmatic_ddd_sqlalchemy.read_models.history import read_history, unknown_events_problem
 from pragmatic_ddd_sqlalchemy.read_models.review import long_transactions
-from pragmatic_ddd_sqlalchemy.session.unmapped_fields import roots_in, unmapped_aggregate_fields
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import (
+    roots_in,
+    unmapped_aggregate_fields,
+)
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.tables import DDL
 

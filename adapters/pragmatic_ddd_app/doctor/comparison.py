@@ -26,10 +26,10 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     SERVED_WITHIN,
     find_read_model_table,
 )
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.states import read_statuses
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import schema_of
 
 _RESTART = (
     "this is expected during a deploy; otherwise, as after a rollback, restart one {process} of "

@@ -18,9 +18,9 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
 from pragmatic_ddd_sqlalchemy.errors import translated
-from pragmatic_ddd_sqlalchemy.joined_unit_of_work import JoinedUnitOfWork
-from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.inbox.joined_unit_of_work import JoinedUnitOfWork
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 
 
 @contextlib.contextmanager

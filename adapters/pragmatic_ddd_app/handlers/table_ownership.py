@@ -13,7 +13,7 @@ from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, Events
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
-from pragmatic_ddd_sqlalchemy.session.children import registry_mappers
+from pragmatic_ddd_sqlalchemy.session.structure.children import registry_mappers
 
 _misuse = MisuseLog(__name__)
 

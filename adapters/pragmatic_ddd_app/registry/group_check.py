@@ -18,7 +18,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.deliveries.selection import FINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables, if_readable
 
 _misuse = MisuseLog(__name__)

@@ -52,8 +52,8 @@ from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_app.wiring.retention import InboxConfig
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table, watermark_table
-from pragmatic_ddd_sqlalchemy.event_loops import LoopThread
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import listen_for_schemas
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import LoopThread
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.sagas.fields import rounded_fields, unmapped_fields
 

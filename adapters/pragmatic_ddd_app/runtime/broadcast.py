@@ -16,7 +16,7 @@ from pragmatic_ddd.ports import (
 from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_model
 from pragmatic_ddd_app.handlers.side_effects import note_broadcast
 from pragmatic_ddd_app.runtime.lifecycle import Lifecycle
-from pragmatic_ddd_sqlalchemy.event_loops import can_await, running_loop
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await, running_loop
 
 
 @attrs.define(eq=False)

@@ -26,7 +26,7 @@ from pragmatic_ddd_app.runtime.waiting import IEventWaiter, PollingEventWaiter
 from pragmatic_ddd_app.wiring.arguments import checked_roles
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.connections.application_loop import application_loop_of
-from pragmatic_ddd_sqlalchemy.event_loops import (
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import (
     close_connections,
     running_loop,
     uninterrupted,

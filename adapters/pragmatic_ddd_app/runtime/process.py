@@ -37,8 +37,8 @@ from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_app.wiring.retention import InboxPurge
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from pragmatic_ddd_sqlalchemy.session.shared_engines import running_on
-from pragmatic_ddd_sqlalchemy.session.unmapped_fields import warn_of_unmapped_fields
+from pragmatic_ddd_sqlalchemy.session.lost_events.shared_engines import running_on
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import warn_of_unmapped_fields
 
 _logger = logging.getLogger(__name__)
 _misuse = MisuseLog(__name__)

@@ -16,7 +16,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.user_tables import IUserTables
 from pragmatic_ddd_sqlalchemy.backends.mysql import errors as mysql_errors
 from pragmatic_ddd_sqlalchemy.backends.postgresql import errors as postgresql_errors
 from pragmatic_ddd_sqlalchemy.backends.sqlite import errors as sqlite_errors
-from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import MYSQL
 
 DIALECT_NAMES = ("postgresql", *MYSQL, "sqlite")
 # An error does not name its database. Each of these knows no cause for another database's error.

@@ -24,7 +24,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.backends.selection import is_embedded
-from pragmatic_ddd_sqlalchemy.event_loops import can_await, running_loop
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await, running_loop
 
 # The messages of asyncio, aiohttp and the Cloud SQL connector.
 _WRONG_LOOP = re.compile(r"(different|event) loop|inside a task", re.IGNORECASE)

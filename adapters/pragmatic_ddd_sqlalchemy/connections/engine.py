@@ -40,7 +40,7 @@ from pragmatic_ddd_sqlalchemy.backends.sqlite.unprepared import (
 )
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactSqliteCompiler
 from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
-from pragmatic_ddd_sqlalchemy.event_loops import can_await, running_loop
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await, running_loop
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine

@@ -14,7 +14,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.errors import is_too_many_connections
-from pragmatic_ddd_sqlalchemy.event_loops import sleep
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 
 T = TypeVar("T")
 

@@ -28,7 +28,7 @@ from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, with_new_pool
 from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.errors import is_too_many_connections
-from pragmatic_ddd_sqlalchemy.event_loops import sleep
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 
 T = TypeVar("T")
 

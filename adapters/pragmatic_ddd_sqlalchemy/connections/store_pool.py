@@ -38,7 +38,7 @@ from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.connections.shrinking_pool import ShrinkingPool
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 from pragmatic_ddd_sqlalchemy.errors import with_notes
-from pragmatic_ddd_sqlalchemy.event_loops import LoopThread, call_on, close_connections
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import LoopThread, call_on, close_connections
 
 T = TypeVar("T")
 

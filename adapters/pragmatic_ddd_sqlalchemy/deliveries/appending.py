@@ -43,8 +43,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
+from pragmatic_ddd_sqlalchemy.primitives.sql import column_names
 from pragmatic_ddd_sqlalchemy.rows import row_of
-from pragmatic_ddd_sqlalchemy.sql import column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchQuery, BatchSql, time_text
 
 _logger = logging.getLogger(__name__)

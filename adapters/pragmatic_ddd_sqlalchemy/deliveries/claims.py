@@ -54,8 +54,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     claimed_positions,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import DUE_INDEX, QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_parameter, time_text
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 

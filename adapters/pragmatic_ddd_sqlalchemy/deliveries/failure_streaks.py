@@ -18,8 +18,8 @@ from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.superseding import own_error, successor_id
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, STATUS_INDEX
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 # No index finds the failed ones among the skipped deliveries, so only the latest are examined.

@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewQueue
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, DeliveryReference, QueueRow
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, STATUS_INDEX, DurableTables
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 
 _logger = logging.getLogger(__name__)

@@ -50,8 +50,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     identity_of,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.primitives.sql import Values, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import as_json, truncated, utc
-from pragmatic_ddd_sqlalchemy.sql import Values, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchQuery, BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_time
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH

@@ -51,8 +51,8 @@ from pragmatic_ddd_sqlalchemy.durable.group import Group, key_of
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import back_off

@@ -43,8 +43,8 @@ from pragmatic_ddd_sqlalchemy.durable.tables import (
     DurableTables,
     hashed_key,
 )
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 

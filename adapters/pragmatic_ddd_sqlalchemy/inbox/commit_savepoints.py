@@ -19,9 +19,9 @@ from sqlalchemy.orm import Session, SessionTransaction
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.inbox.commit_warnings import OWN_SESSION_ADVICE
-from pragmatic_ddd_sqlalchemy.session.root_locks import keep_loaded_versions
-from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import keep_loaded_versions
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 
 # A key in ``Session.info``: the ``CommitWarnings`` of a subscriber with ``allow_commit=True``.
 ALLOW_COMMIT = "pragmatic_ddd.allow_commit"

@@ -10,8 +10,8 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.event_loops import can_await
 from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT_ADVICE
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 
 # No event precedes a checkout, but each goes through one of the first two. The third creates
 # savepoints, whose rollback must not undo the deferred work.

@@ -56,7 +56,6 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_too_many_connections,
     translated,
 )
-from pragmatic_ddd_sqlalchemy.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.inbox.abandonment import HeldConnection
 from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import (
     ALLOW_COMMIT,
@@ -68,6 +67,7 @@ from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
 from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import accepting_schema_map
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
 

@@ -20,7 +20,6 @@ from pragmatic_ddd.errors import (
     PragmaticError,
     UnitOfWorkError,
 )
-from pragmatic_ddd_sqlalchemy.error_types import also_matching
 from pragmatic_ddd_sqlalchemy.errors import (
     is_invalid_value,
     is_permanent,
@@ -29,6 +28,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_storage_failure,
 )
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
+from pragmatic_ddd_sqlalchemy.primitives.error_types import also_matching
 
 _MAX_OUTAGES_PER_EVENT = 2
 _MAX_TRACKED_OUTAGES = 10_000

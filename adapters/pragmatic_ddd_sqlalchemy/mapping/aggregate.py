@@ -26,8 +26,8 @@ from pragmatic_ddd_sqlalchemy.mapping.defaults import Defaults
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type, is_annotated
 from pragmatic_ddd_sqlalchemy.mapping.loaded_types import watch_rounding, watch_time_zones
 from pragmatic_ddd_sqlalchemy.mapping.value_objects import alias_attribute, value_attribute
-from pragmatic_ddd_sqlalchemy.misuse import misuse
-from pragmatic_ddd_sqlalchemy.session.unmapped_fields import (
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import (
     installed_attributes,
     unmapped_attributes,
 )

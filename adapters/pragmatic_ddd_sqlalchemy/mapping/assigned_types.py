@@ -8,7 +8,11 @@ import attrs
 
 from pragmatic_ddd.domain.transient import mangled
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, evaluated
-from pragmatic_ddd_sqlalchemy.session.unmapped_fields import Method, methods_of, new_instances
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import (
+    Method,
+    methods_of,
+    new_instances,
+)
 
 _Assignment = tuple[type, Method, ast.Assign | ast.AnnAssign]
 

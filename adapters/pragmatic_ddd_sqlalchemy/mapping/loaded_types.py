@@ -21,7 +21,7 @@ from pragmatic_ddd_sqlalchemy.column_types import (
     ValueObjectType,
 )
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType
-from pragmatic_ddd_sqlalchemy.misuse import misuse
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 
 _ColumnType = sa.types.TypeEngine[Any]
 

@@ -21,6 +21,7 @@ from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.primitives.sql import column_names
 from pragmatic_ddd_sqlalchemy.read_models.states import (
     ReadModelPhase,
     ReadModelStatus,
@@ -28,7 +29,6 @@ from pragmatic_ddd_sqlalchemy.read_models.states import (
 )
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.sagas.handler import early_event_id
-from pragmatic_ddd_sqlalchemy.sql import column_names
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 
 _KEYS_PER_STATEMENT = 1000

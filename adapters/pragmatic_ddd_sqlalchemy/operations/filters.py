@@ -13,7 +13,7 @@ from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
-from pragmatic_ddd_sqlalchemy.outbox_indexes import UNSENT
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import UNSENT
 from pragmatic_ddd_sqlalchemy.rows import truncated
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 

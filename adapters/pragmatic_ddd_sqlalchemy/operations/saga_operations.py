@@ -21,8 +21,8 @@ from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
     TimerFilter,
     TimerOperations,
 )
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_dicts, as_rows
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
-from pragmatic_ddd_sqlalchemy.sql import as_dicts, as_rows
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows

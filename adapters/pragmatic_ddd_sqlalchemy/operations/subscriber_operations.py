@@ -52,13 +52,13 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
     subscriber_statuses,
 )
 from pragmatic_ddd_sqlalchemy.operations.waiting_jobs import WaitingJobs, count_waiting_jobs
+from pragmatic_ddd_sqlalchemy.primitives.sql import RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.read_models.states import (
     ReadModelStatus,
     cancel_failed_load,
     read_statuses,
 )
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
-from pragmatic_ddd_sqlalchemy.sql import RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions

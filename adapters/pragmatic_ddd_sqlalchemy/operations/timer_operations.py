@@ -18,8 +18,8 @@ from pragmatic_ddd_sqlalchemy.operations.cursors import START, cursor_of, is_aft
 from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
+from pragmatic_ddd_sqlalchemy.primitives.sql import RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
-from pragmatic_ddd_sqlalchemy.sql import RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.timers.store import (

@@ -22,9 +22,9 @@ from pragmatic_ddd_sqlalchemy.connections.replication import (
     replication_barrier,
 )
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
-from pragmatic_ddd_sqlalchemy.event_loops import can_await
-from pragmatic_ddd_sqlalchemy.keys import key_value
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 from pragmatic_ddd_sqlalchemy.repository import Repository
+from pragmatic_ddd_sqlalchemy.session.structure.keys import key_value
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession

@@ -7,7 +7,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 
 
 @attrs.frozen(kw_only=True)

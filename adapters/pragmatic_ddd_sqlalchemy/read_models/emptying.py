@@ -6,7 +6,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 LISTING_ADVICE = (

@@ -26,6 +26,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.emptying import empty_tables
 from pragmatic_ddd_sqlalchemy.read_models.prepending import DeliveryLockedError, Prepender
@@ -38,7 +39,6 @@ from pragmatic_ddd_sqlalchemy.read_models.states import (
     start_of,
 )
 from pragmatic_ddd_sqlalchemy.rows import truncated
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 

@@ -11,10 +11,10 @@ from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, QueueKey, QueueRow
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, hashed_key
+from pragmatic_ddd_sqlalchemy.primitives.sql import column_names
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.snapshot import PastEvent
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.tables import ERASED
 

@@ -12,9 +12,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryMessage
+from pragmatic_ddd_sqlalchemy.primitives.sql import column_names
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import time_text
 from pragmatic_ddd_sqlalchemy.tables import ERASED
 

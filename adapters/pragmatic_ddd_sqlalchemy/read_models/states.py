@@ -12,10 +12,10 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration, SubscriberBacklog
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.history import is_late_start
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 
 _STALLED_AFTER = dt.timedelta(minutes=5)

@@ -13,7 +13,7 @@ from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
-from pragmatic_ddd_sqlalchemy.session.unmapped_fields import find_unmapped
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import find_unmapped
 
 
 def unmapped_fields(saga: type[Saga]) -> list[Problem]:

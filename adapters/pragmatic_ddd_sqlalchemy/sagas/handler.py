@@ -34,12 +34,12 @@ from pragmatic_ddd.errors import SagaCorrelationError, UnknownEventTypeError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaStatus, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT, SagaRow, TimerRow
-from pragmatic_ddd_sqlalchemy.keys import bindable_key, key_value
 from pragmatic_ddd_sqlalchemy.sagas.fields import warn_of_unmapped_values
 from pragmatic_ddd_sqlalchemy.sagas.restart import with_fresh_state
-from pragmatic_ddd_sqlalchemy.session.children import child_classes
-from pragmatic_ddd_sqlalchemy.session.mutations import flag_possible_changes
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.in_place.mutations import flag_possible_changes
+from pragmatic_ddd_sqlalchemy.session.structure.children import child_classes
+from pragmatic_ddd_sqlalchemy.session.structure.keys import bindable_key, key_value
+from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 from pragmatic_ddd_sqlalchemy.timers.firing import TIMER_HEADER
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows, message_in
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import MANYTOONE, Mapper, Session, attributes, object_mapper
 
 from pragmatic_ddd.domain import Saga
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
-from pragmatic_ddd_sqlalchemy.session.children import Relationship, is_content
+from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, is_content
 
 
 @contextlib.contextmanager

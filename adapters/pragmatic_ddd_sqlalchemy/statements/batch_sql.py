@@ -13,8 +13,8 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import key_columns
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import RowT, Values, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import batches
-from pragmatic_ddd_sqlalchemy.sql import RowT, Values, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.errors import is_denied
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 
 
 def has_tables(tables: Sequence[sa.Table], connection: sa.Connection) -> bool:

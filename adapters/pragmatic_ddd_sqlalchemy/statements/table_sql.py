@@ -9,8 +9,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.backend import Backend
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import Sql, render
 
 Text: TypeAlias = str | Callable[[Backend], str | None]
 

@@ -27,6 +27,7 @@ from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, Ou
 from pragmatic_ddd.ports import IOutboxStore, OutboxMessage, PublishPath
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import NEEDS_SERVER, RECORD_COLUMNS, CdcSql
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import (
     Row,
     as_json,
@@ -36,7 +37,6 @@ from pragmatic_ddd_sqlalchemy.rows import (
     row_of,
     truncated,
 )
-from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 

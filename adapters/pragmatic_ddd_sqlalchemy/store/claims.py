@@ -50,8 +50,8 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
     aggregates_json,
 )
 from pragmatic_ddd_sqlalchemy.connections.outages import Outages
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import NO_TOKEN, as_json, claimed_of, truncated
-from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.store.head_start import RetryHeadStart
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions

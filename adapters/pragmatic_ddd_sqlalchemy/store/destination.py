@@ -31,8 +31,8 @@ from pragmatic_ddd_sqlalchemy.errors import (
     is_unique_violation,
     translate_error,
 )
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_access import if_readable
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql, database_time
 from pragmatic_ddd_sqlalchemy.store.receipts import GROUP, Send, read_sends

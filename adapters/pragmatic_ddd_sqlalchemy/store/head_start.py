@@ -16,8 +16,8 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import as_json
-from pragmatic_ddd_sqlalchemy.sql import Sql
 
 HEAD_START_SECONDS = 300
 

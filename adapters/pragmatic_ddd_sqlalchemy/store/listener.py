@@ -20,7 +20,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import IReceiver
 from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible, is_behind_pooler
-from pragmatic_ddd_sqlalchemy.event_loops import sleep
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.store.notifications import (
     CLOSE_SECONDS,
     MIN_INTERVAL_SECONDS,

@@ -17,8 +17,8 @@ from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import Row, as_json, distinct_keys, truncated
-from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.store.archives import ArchiveGuard
 from pragmatic_ddd_sqlalchemy.tables import ERASED, MAX_ERROR_LENGTH

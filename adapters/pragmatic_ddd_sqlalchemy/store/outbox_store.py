@@ -42,6 +42,7 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.suspension import begin_with_idle_limit
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import (
     as_json,
     batches,
@@ -53,7 +54,6 @@ from pragmatic_ddd_sqlalchemy.rows import (
     truncated,
 )
 from pragmatic_ddd_sqlalchemy.schema import validate_tables
-from pragmatic_ddd_sqlalchemy.sql import Sql
 from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, CdcRows
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer

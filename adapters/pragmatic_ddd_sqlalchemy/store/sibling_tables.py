@@ -5,7 +5,7 @@ That takes one statement, while reflecting the columns takes one for each table 
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 
 

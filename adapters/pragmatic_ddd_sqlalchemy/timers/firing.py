@@ -26,8 +26,8 @@ from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT, TimerKey, TimerRow
 from pragmatic_ddd_sqlalchemy.durable.tables import TIMER_INDEX
 from pragmatic_ddd_sqlalchemy.errors import is_permanent
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import with_own_key

@@ -11,8 +11,8 @@ from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
 from pragmatic_ddd_sqlalchemy.durable.rows import SagaRow, StoredTime
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 

@@ -18,7 +18,7 @@ from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
-from pragmatic_ddd_sqlalchemy.sql import Values
+from pragmatic_ddd_sqlalchemy.primitives.sql import Values
 
 _misuse = MisuseLog(__name__)
 

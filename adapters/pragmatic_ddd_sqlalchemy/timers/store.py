@@ -21,8 +21,8 @@ from pragmatic_ddd_sqlalchemy.durable.clock import Clock, database_clock
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.primitives.sql import Values, as_rows
 from pragmatic_ddd_sqlalchemy.rows import message_of, row_of, utc
-from pragmatic_ddd_sqlalchemy.sql import Values, as_rows
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size

@@ -29,8 +29,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     delivered_message,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 T = TypeVar("T")

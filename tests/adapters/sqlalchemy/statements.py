@@ -5,7 +5,7 @@ from contextlib import closing, contextmanager
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.sql import Sql
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 
 
 @contextmanager

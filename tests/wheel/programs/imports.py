@@ -18,8 +18,8 @@ def _own_modules():
 def import_for_models():
     from pragmatic_ddd_app import AggregateRoot, DomainEvent  # noqa: F401
 
-    assert "pragmatic_ddd_sqlalchemy.alembic_detection" in sys.modules
-    assert "pragmatic_ddd_sqlalchemy.entity_defaults" in sys.modules
+    assert "pragmatic_ddd_sqlalchemy.on_import.alembic_detection" in sys.modules
+    assert "pragmatic_ddd_sqlalchemy.on_import.entity_defaults" in sys.modules
     from pragmatic_ddd_app import Versioned  # noqa: F401
 
     assert len(_own_modules()) <= 80, len(_own_modules())

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.outbox_indexes import (
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     BLOCKING,
     DUE,
     FAILED,

@@ -7,8 +7,8 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import names_of
-from pragmatic_ddd_sqlalchemy.outbox_indexes import DUE
-from pragmatic_ddd_sqlalchemy.sql import Sql, render
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import DUE
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT
 
 NEEDS_SERVER = (

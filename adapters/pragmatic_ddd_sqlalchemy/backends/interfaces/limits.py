@@ -12,7 +12,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.error_types import RefusedByDatabaseError
+from pragmatic_ddd_sqlalchemy.primitives.error_types import RefusedByDatabaseError
 
 _INFO_KEY = "pragmatic_ddd.connection_capacity"
 # A generous estimate of an INSERT's size without its text values.

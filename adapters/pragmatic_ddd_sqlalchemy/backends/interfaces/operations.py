@@ -6,7 +6,7 @@ from typing import Any, Protocol
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import SelectT
-from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, UNSENT
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import BLOCKING, UNSENT
 
 
 class IOperationsSql(Protocol):

@@ -18,9 +18,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.ports.outbox_message import Reservation
-from pragmatic_ddd_sqlalchemy.outbox_indexes import index_name
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import index_name
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, ENTRY_COLUMNS, Row, as_json
-from pragmatic_ddd_sqlalchemy.sql import Sql, render
 
 T = TypeVar("T")
 

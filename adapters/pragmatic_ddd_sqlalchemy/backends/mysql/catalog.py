@@ -11,7 +11,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import (
     ICatalog,
     same_expression,
 )
-from pragmatic_ddd_sqlalchemy.outbox_indexes import (
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     GENERATED,
     GENERATED_KEYS,
     index_name,

@@ -8,7 +8,7 @@ auto-increment column on MariaDB.
 from collections.abc import Iterable, Mapping, Sequence
 
 from pragmatic_ddd_sqlalchemy.backends.mysql.outbox import FRAGMENTS
-from pragmatic_ddd_sqlalchemy.sql import render
+from pragmatic_ddd_sqlalchemy.primitives.sql import render
 
 SUBSCRIPTION_COLUMNS = ("subscriber", "event_type", "delay_ms", "is_ordered", "depends_on")
 

@@ -16,8 +16,8 @@ from pragmatic_ddd_sqlalchemy.backends.mysql import delivery_sql
 from pragmatic_ddd_sqlalchemy.backends.mysql.syntax import MySqlSyntax
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, as_dicts, render
 from pragmatic_ddd_sqlalchemy.rows import as_json
-from pragmatic_ddd_sqlalchemy.sql import Sql, as_dicts, render
 
 
 class DrainedQueues:

@@ -9,8 +9,8 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.deliveries import DONE
 from pragmatic_ddd_sqlalchemy.backends.mysql import delivery_sql
 from pragmatic_ddd_sqlalchemy.backends.mysql.syntax import MySqlSyntax
 from pragmatic_ddd_sqlalchemy.durable.rows import identity_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import render
 from pragmatic_ddd_sqlalchemy.rows import as_json
-from pragmatic_ddd_sqlalchemy.sql import render
 
 
 class FinishedCalls:

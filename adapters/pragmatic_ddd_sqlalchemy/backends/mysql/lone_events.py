@@ -29,8 +29,8 @@ from pragmatic_ddd_sqlalchemy.durable.late_events import (
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewQueue, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, QueuePosition
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, column_names, render
 from pragmatic_ddd_sqlalchemy.rows import as_json
-from pragmatic_ddd_sqlalchemy.sql import Sql, column_names, render
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 # Each number of subscriptions has its own statements, whose length grows with it.

@@ -4,7 +4,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.operations import IOperationsSql
 from pragmatic_ddd_sqlalchemy.backends.interfaces.syntax import SelectT
-from pragmatic_ddd_sqlalchemy.outbox_indexes import GENERATED, index_name
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import GENERATED, index_name
 
 
 class MySqlOperationsSql(IOperationsSql):

@@ -26,8 +26,8 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
     render_all,
 )
 from pragmatic_ddd_sqlalchemy.backends.mysql.outbox_insert import MySqlInsert
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
-from pragmatic_ddd_sqlalchemy.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 # The locking statement returns at most 8 MiB of payloads. Larger ones are read afterwards, and

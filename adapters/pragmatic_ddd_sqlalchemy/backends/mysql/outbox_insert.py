@@ -20,8 +20,8 @@ from pragmatic_ddd.ports.outbox_message import Reservation
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Inserted, claimable_on_insert
 from pragmatic_ddd_sqlalchemy.backends.mysql.errors import number_of
 from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render, schema_of
 from pragmatic_ddd_sqlalchemy.rows import as_json, batches, utc
-from pragmatic_ddd_sqlalchemy.sql import Sql, render, schema_of
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 _Aggregate = tuple[str, str]

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IStoreSettings
 from pragmatic_ddd_sqlalchemy.backends.mysql import session_settings
-from pragmatic_ddd_sqlalchemy.sql import Sql
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 
 _logger = logging.getLogger(__name__)
 

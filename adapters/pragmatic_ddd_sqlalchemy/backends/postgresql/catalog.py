@@ -10,7 +10,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import (
     ICatalog,
     partial_index_problems,
 )
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 
 _SEQUENCE = sa.text("""
 SELECT s.seqcache, s.seqincrement, s.seqcycle FROM pg_sequence AS s

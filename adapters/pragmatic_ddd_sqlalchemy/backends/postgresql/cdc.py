@@ -4,8 +4,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import CdcSql
 from pragmatic_ddd_sqlalchemy.backends.postgresql.outbox import FRAGMENTS
-from pragmatic_ddd_sqlalchemy.outbox_indexes import DUE, UNSENT
-from pragmatic_ddd_sqlalchemy.sql import Sql
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import DUE, UNSENT
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 
 # Conditions on rows that are read by id are wrapped in CASE, so that they match no other index.
 _TEXTS = {

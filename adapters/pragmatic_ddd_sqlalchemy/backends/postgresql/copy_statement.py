@@ -33,9 +33,9 @@ from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from pragmatic_ddd_sqlalchemy.durable.new_rows import claimable_on_insert
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryMessage
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_KEY_LENGTH
-from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, DUE, UNSENT
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import BLOCKING, DUE, UNSENT
+from pragmatic_ddd_sqlalchemy.primitives.sql import column_names, render
 from pragmatic_ddd_sqlalchemy.rows import as_json, claimed_of, message_of
-from pragmatic_ddd_sqlalchemy.sql import column_names, render
 
 _MAX_ROWS = 1000
 # Headers as the library writes them. A claim dead-letters a row whose headers are unreadable.

@@ -15,7 +15,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import QueueRow
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 
 # Behind a pooler, a statement that was waiting for a lock can commit after its own retry.
 _WATCH_SECONDS = 5.0

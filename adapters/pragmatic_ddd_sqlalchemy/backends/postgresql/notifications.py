@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.util import concurrency
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import INotifications, IReceiver
-from pragmatic_ddd_sqlalchemy.sql import Sql, schema_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, schema_of
 
 _DriverConnection: TypeAlias = Any  # the drivers are optional
 

@@ -27,8 +27,8 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
     render_all,
     reservation_parameters,
 )
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.rows import Row, batches
-from pragmatic_ddd_sqlalchemy.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 # Shared SQL fragments. A fragment may refer to the ones after it.

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.read_models import IReadModelSql
-from pragmatic_ddd_sqlalchemy.sql import Sql
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 
 _CATALOG_NAME = """
 SELECT CAST(to_regclass(

@@ -13,7 +13,7 @@ from typing import Generic, NamedTuple, cast
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.sql import RowT, Sql, as_dicts
+from pragmatic_ddd_sqlalchemy.primitives.sql import RowT, Sql, as_dicts
 
 # `sizes` has one digit for each table's size in KiB. Above the last bound, plans no longer change.
 _STATEMENT = """

@@ -50,8 +50,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import (
     identity_of,
 )
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.primitives.sql import column_names, render
 from pragmatic_ddd_sqlalchemy.rows import as_json, fence_of
-from pragmatic_ddd_sqlalchemy.sql import column_names, render
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 # The server holds a statement's parameters in memory several times over.

@@ -5,7 +5,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.operations import IOperationsSql
-from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, UNSENT
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import BLOCKING, UNSENT
 
 
 class SqliteOperationsSql(IOperationsSql):

@@ -22,8 +22,8 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import (
     names_of,
     render_all,
 )
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql, render
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
-from pragmatic_ddd_sqlalchemy.sql import Sql, render
 
 # Returned durations are rounded to the clock's milliseconds, because a difference of Julian days is
 # off by up to 40 microseconds.

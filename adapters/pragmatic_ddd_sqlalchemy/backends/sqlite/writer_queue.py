@@ -18,7 +18,7 @@ import sqlalchemy as sa
 from sqlalchemy.util import concurrency
 
 from pragmatic_ddd.application.process import reset_in_child
-from pragmatic_ddd_sqlalchemy.event_loops import can_await
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 
 
 class WriterQueue:

@@ -39,9 +39,9 @@ from pragmatic_ddd_sqlalchemy.operations.doctor import (
     timer_checks,
 )
 from pragmatic_ddd_sqlalchemy.operations.doctor.server_checks import CheckSkippedError
-from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.schema import schema_problems
-from pragmatic_ddd_sqlalchemy.sql import schema_of
 from pragmatic_ddd_sqlalchemy.store.cdc import RELEASE_ADVICE
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import (

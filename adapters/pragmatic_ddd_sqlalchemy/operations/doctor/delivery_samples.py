@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryMessage
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 
 SAMPLE_SIZE = 1000
 

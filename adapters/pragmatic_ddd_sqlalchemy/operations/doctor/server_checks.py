@@ -11,12 +11,12 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import IServerChecks, q
 from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import server_code
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
+from pragmatic_ddd_sqlalchemy.connections.row_security import hidden_rows
 from pragmatic_ddd_sqlalchemy.connections.timeouts import is_behind_pooler
 from pragmatic_ddd_sqlalchemy.errors import POOLER_ADVICE, is_denied, is_read_only
 from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import Note
-from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
-from pragmatic_ddd_sqlalchemy.row_security import hidden_rows
-from pragmatic_ddd_sqlalchemy.sql import schema_of
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
 from pragmatic_ddd_sqlalchemy.tables import DDL, DURABLE_DDL

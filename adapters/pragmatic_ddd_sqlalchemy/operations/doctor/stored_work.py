@@ -10,7 +10,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerRow
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
-from pragmatic_ddd_sqlalchemy.sql import as_rows
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 

@@ -11,8 +11,8 @@ from pragmatic_ddd.application.diagnosis import Problem, counted, warning
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.durable.rows import StoredTime, TimerRow, TimerType
 from pragmatic_ddd_sqlalchemy.operations.timer_operations import TimerFilter, select_timers
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 from pragmatic_ddd_sqlalchemy.timers.timeout_holds import HELD_PREFIX

@@ -13,8 +13,8 @@ from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql, by_status
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT, DeliveryReference, TimerSummary
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key
+from pragmatic_ddd_sqlalchemy.primitives.sql import RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.sagas.handler import EARLY_HEADER
-from pragmatic_ddd_sqlalchemy.sql import RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.store.archives import find_archive
 from pragmatic_ddd_sqlalchemy.tables import ERASED

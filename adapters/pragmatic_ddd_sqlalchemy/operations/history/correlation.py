@@ -16,9 +16,9 @@ from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING
 from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_dicts
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
 from pragmatic_ddd_sqlalchemy.sagas.handler import EARLY_HEADER
-from pragmatic_ddd_sqlalchemy.sql import as_dicts
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT

@@ -19,8 +19,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, StoredTime,
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.names import DeclaredNames
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
 

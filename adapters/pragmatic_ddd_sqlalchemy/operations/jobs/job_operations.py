@@ -36,8 +36,8 @@ from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
     no_progress,
 )
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.rows import distinct_keys
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables, if_readable
 from pragmatic_ddd_sqlalchemy.tables import ERASED
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows

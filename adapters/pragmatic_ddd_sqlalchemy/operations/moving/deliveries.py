@@ -22,8 +22,8 @@ from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference, QueueKey, Q
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.operations.moving.names import Rename, SubscriberKey, belongs_to
 from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress
+from pragmatic_ddd_sqlalchemy.primitives.sql import Values, column_names
 from pragmatic_ddd_sqlalchemy.rows import utc
-from pragmatic_ddd_sqlalchemy.sql import Values, column_names
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql, time_text
 
 _IDS_PER_PAGE = 2000

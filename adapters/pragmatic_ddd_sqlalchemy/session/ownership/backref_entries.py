@@ -12,8 +12,8 @@ from sqlalchemy.orm import NO_KEY, ONETOMANY, AttributeEventToken
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.collections import collection_adapter
 
-from pragmatic_ddd_sqlalchemy.session.children import Relationship, loaded_members
-from pragmatic_ddd_sqlalchemy.session.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, loaded_members
 
 # A key in InstanceState.info: the names of the lists in which the backref's entry still stands.
 _LISTED_BY_BACKREF = "pragmatic_ddd.listed_by_backref"

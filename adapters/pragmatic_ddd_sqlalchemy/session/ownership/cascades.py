@@ -14,15 +14,15 @@ from sqlalchemy.orm import (
 )
 from sqlalchemy.orm.attributes import instance_state
 
-from pragmatic_ddd_sqlalchemy.session.children import (
+from pragmatic_ddd_sqlalchemy.session.ownership.rows.allowance import MAX_ROWS
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     child_classes,
     child_lists,
     foreign_key,
 )
-from pragmatic_ddd_sqlalchemy.session.loading import peek
-from pragmatic_ddd_sqlalchemy.session.ownership.rows.allowance import MAX_ROWS
-from pragmatic_ddd_sqlalchemy.session.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.structure.loading import peek
 
 
 def owned_children(session: Session, root: State) -> dict[State, object]:

@@ -7,7 +7,13 @@ import attrs
 from sqlalchemy.orm import LoaderCallableStatus, Mapper, PassiveFlag, Session, attributes
 from sqlalchemy.orm.attributes import instance_state
 
-from pragmatic_ddd_sqlalchemy.session.children import (
+from pragmatic_ddd_sqlalchemy.session.ownership.listings import (
+    Link,
+    is_shallow_copy,
+)
+from pragmatic_ddd_sqlalchemy.session.ownership.unadded import UnaddedChildren
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import ListOfParent, State
+from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     child_lists,
     foreign_key,
@@ -16,12 +22,6 @@ from pragmatic_ddd_sqlalchemy.session.children import (
     only_appended,
     parent_links,
 )
-from pragmatic_ddd_sqlalchemy.session.ownership.claims import (
-    Link,
-    is_shallow_copy,
-)
-from pragmatic_ddd_sqlalchemy.session.ownership.unadded import UnaddedChildren
-from pragmatic_ddd_sqlalchemy.session.savepoints import ListOfParent, State
 
 # A backref can change a list that is not loaded.
 _WITHOUT_LOADING = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS

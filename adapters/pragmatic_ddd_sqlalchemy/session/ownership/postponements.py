@@ -15,18 +15,18 @@ import attrs
 from sqlalchemy.orm import Mapper, Session, attributes
 from sqlalchemy.orm.attributes import instance_state
 
-from pragmatic_ddd_sqlalchemy.session.children import (
+from pragmatic_ddd_sqlalchemy.session.ownership.listings import Link
+from pragmatic_ddd_sqlalchemy.session.ownership.replacements import (
+    find_replacements,
+    with_new_unique_values,
+)
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import Identity, ListOfParent, State
+from pragmatic_ddd_sqlalchemy.session.structure.children import (
     has_changed_column,
     owning_roots,
     parent_links,
     with_cascade,
 )
-from pragmatic_ddd_sqlalchemy.session.ownership.claims import Link
-from pragmatic_ddd_sqlalchemy.session.ownership.replacements import (
-    find_replacements,
-    with_new_unique_values,
-)
-from pragmatic_ddd_sqlalchemy.session.savepoints import Identity, ListOfParent, State
 
 Roots = frozenset[Mapper[Any]]  # a result of owning_roots
 

@@ -9,9 +9,13 @@ from sqlalchemy.orm import Mapper, ORMExecuteState, class_mapper, with_loader_cr
 from sqlalchemy.sql import visitors
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import COMMENTS
-from pragmatic_ddd_sqlalchemy.session.children import ParentLink, child_classes, parent_links
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import declared_references
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import Key, has_key
+from pragmatic_ddd_sqlalchemy.session.structure.children import (
+    ParentLink,
+    child_classes,
+    parent_links,
+)
 
 _MAX_FILTERED_KEYS = 5000  # each is a parameter, and drivers limit their number
 _VERBS = "(INSERT|UPDATE|DELETE|REPLACE|MERGE)"

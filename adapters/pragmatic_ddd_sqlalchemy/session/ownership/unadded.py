@@ -10,8 +10,10 @@ import attrs
 from sqlalchemy.orm import attributes
 from sqlalchemy.orm.state import PendingCollection
 
-from pragmatic_ddd_sqlalchemy.misuse import misuse
-from pragmatic_ddd_sqlalchemy.session.children import (
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_last_entry
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import ListOfParent, State
+from pragmatic_ddd_sqlalchemy.session.structure.children import (
     ParentLink,
     Relationship,
     foreign_key,
@@ -19,8 +21,6 @@ from pragmatic_ddd_sqlalchemy.session.children import (
     owning_roots,
     parent_links,
 )
-from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_last_entry
-from pragmatic_ddd_sqlalchemy.session.savepoints import ListOfParent, State
 
 
 @attrs.frozen(eq=False)

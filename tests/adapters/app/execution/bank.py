@@ -18,7 +18,7 @@ from pragmatic_ddd_app import (
     Versioned,
     invariant,
 )
-from pragmatic_ddd_sqlalchemy.event_loops import can_await
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 from tests.adapters.app.shop import column
 from tests.support.databases import EVERY_DATABASE
 

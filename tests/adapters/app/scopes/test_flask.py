@@ -12,7 +12,7 @@ from sqlalchemy import orm
 from pragmatic_ddd_app import Application, Job, Router, SessionScope, enqueue
 from pragmatic_ddd_app.session_arguments import outbox_of, sync_session_of
 from pragmatic_ddd_pytest import OutboxTester
-from pragmatic_ddd_sqlalchemy.misuse import misuse
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.support.waiting import eventually
 from tests.support.warning_codes import warning_codes
 

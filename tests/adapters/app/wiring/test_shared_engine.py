@@ -8,7 +8,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_table
-from pragmatic_ddd_sqlalchemy.misuse import misuse
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.app.execution.bank import Account, Base, Deposited
 from tests.support.warning_codes import warning_codes
 

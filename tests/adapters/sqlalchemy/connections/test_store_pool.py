@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd_sqlalchemy.connections import shrinking_pool, store_pool
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
-from pragmatic_ddd_sqlalchemy.event_loops import sleep
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 from tests.support import servers
 from tests.unit.application.outbox.builders import DEADLINE, eventually
 

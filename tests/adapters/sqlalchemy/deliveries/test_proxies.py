@@ -12,7 +12,7 @@ from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
-from pragmatic_ddd_sqlalchemy.sql import as_rows, column_names
+from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
     TABLES,

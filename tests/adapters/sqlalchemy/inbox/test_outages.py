@@ -20,13 +20,13 @@ from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.connections import timeouts
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from pragmatic_ddd_sqlalchemy.event_loops import (
+from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
+from pragmatic_ddd_sqlalchemy.primitives.event_loops import (
     LoopThread,
     call_on,
     close_connections,
     sleep,
 )
-from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
 from tests.adapters.sqlalchemy.outboxes import engine_of, set_on_connect
 from tests.services.disposable import disposable
 from tests.support.inboxes import InboxDatabase, inbox_database

@@ -18,7 +18,7 @@ from pragmatic_ddd import AggregateRoot, DomainError, Entity, check_invariants, 
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType, map_aggregate
 from pragmatic_ddd_sqlalchemy.column_types import ExactDecimalType, UtcInstantType
-from pragmatic_ddd_sqlalchemy.misuse import misuse
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.sqlalchemy.mapping.tours import (
     Contact,
     Currency,

@@ -20,7 +20,7 @@ from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import map_aggregate
 from pragmatic_ddd_sqlalchemy.column_types import EnumValueType, ExactDecimalType, IdType
-from pragmatic_ddd_sqlalchemy.misuse import misuse
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
 from tests.adapters.sqlalchemy.mapping.tours import (
     Cancelled,

@@ -16,7 +16,7 @@ import psycopg
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
-from pragmatic_ddd_sqlalchemy.sql import Sql
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 
 SCAN = "(scan)"
 PRIMARY = "(primary)"

@@ -541,7 +541,9 @@ def test_reading_a_cached_property_of_a_plain_class_is_not_a_change(app, work, a
 
 
 def test_a_long_session_frees_the_aggregates_of_earlier_transactions(app, session, monkeypatch):
-    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.session.mutations._HOLDS_PER_COLLECTION", 100)
+    monkeypatch.setattr(
+        "pragmatic_ddd_sqlalchemy.session.in_place.mutations._HOLDS_PER_COLLECTION", 100
+    )
     session.expire_on_commit = False
     crates = Repository(Crate, session)
     kept = crates.find_by_id("c")

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd_app import AggregateRoot, Application, Versioned
-from pragmatic_ddd_sqlalchemy.misuse import misuse
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 
 
 @dataclasses.dataclass(frozen=True)

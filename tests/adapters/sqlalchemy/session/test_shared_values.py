@@ -235,7 +235,9 @@ def test_rows_do_not_share_the_value_of_an_update(app, strategy):
 
 @pytest.fixture
 def stream(app, monkeypatch):
-    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.session.mutations._STREAMED_PER_RELEASE", 10)
+    monkeypatch.setattr(
+        "pragmatic_ddd_sqlalchemy.session.in_place.mutations._STREAMED_PER_RELEASE", 10
+    )
     with app.session() as session:
         session.add_all(User(id=number, devices=[Device()]) for number in range(2, 61))
         session.commit()
@@ -264,7 +266,9 @@ def test_a_plain_session_frees_streamed_aggregates_but_stores_their_changes(app,
 
 
 def test_the_collector_is_not_run_while_it_is_disabled(stream, monkeypatch):
-    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.session.mutations._HOLDS_PER_COLLECTION", 1)
+    monkeypatch.setattr(
+        "pragmatic_ddd_sqlalchemy.session.in_place.mutations._HOLDS_PER_COLLECTION", 1
+    )
     session, users = stream
     gc.disable()
     try:

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, failed, message_ids
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
-from pragmatic_ddd_sqlalchemy.sql import Sql
+from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.statements import once_after
 from tests.support.databases import (

@@ -8,8 +8,6 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session, aliased
 
-from pragmatic_ddd_sqlalchemy.session.children import Relationship, holds_children, is_content
-from pragmatic_ddd_sqlalchemy.session.loading import LOADED_STRATEGIES, UNCACHED
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.statements import database_type
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import (
     Column,
@@ -18,7 +16,13 @@ from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import (
     connection_for,
     in_batches,
 )
-from pragmatic_ddd_sqlalchemy.session.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.structure.children import (
+    Relationship,
+    holds_children,
+    is_content,
+)
+from pragmatic_ddd_sqlalchemy.session.structure.loading import LOADED_STRATEGIES, UNCACHED
 
 MAX_ROWS = 5000  # for each foreign key, in one flush
 MAX_MEBIBYTES = 32  # in one transaction

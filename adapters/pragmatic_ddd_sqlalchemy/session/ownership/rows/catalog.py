@@ -19,8 +19,8 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.errors import Cause
 from pragmatic_ddd_sqlalchemy.backends.interfaces.user_tables import IncomingKey
 from pragmatic_ddd_sqlalchemy.backends.selection import user_tables_of
 from pragmatic_ddd_sqlalchemy.errors import causes_of
-from pragmatic_ddd_sqlalchemy.session.loading import UNCACHED
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import tables_of
+from pragmatic_ddd_sqlalchemy.session.structure.loading import UNCACHED
 
 T = TypeVar("T")
 SubjectT = TypeVar("SubjectT", bound=sa.Table | sa.ForeignKeyConstraint)

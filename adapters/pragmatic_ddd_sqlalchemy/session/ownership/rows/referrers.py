@@ -8,13 +8,6 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session, class_mapper
 
-from pragmatic_ddd_sqlalchemy.session.children import (
-    child_classes,
-    owning_roots,
-    root_mappers,
-    with_cascade,
-)
-from pragmatic_ddd_sqlalchemy.session.loading import UNCACHED
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import (
     Catalog,
     Effect,
@@ -29,7 +22,14 @@ from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import (
     key_columns,
     tables_of,
 )
-from pragmatic_ddd_sqlalchemy.session.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.structure.children import (
+    child_classes,
+    owning_roots,
+    root_mappers,
+    with_cascade,
+)
+from pragmatic_ddd_sqlalchemy.session.structure.loading import UNCACHED
 
 _KeysTo = Callable[[sa.Table, Mapper[Any]], list[sa.ForeignKeyConstraint]]
 

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session, SessionTransaction, attributes
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.misuse import misuse
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.allowance import MAX_ROWS, Allowance, CopyError
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import Catalog, Effect
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.statements import (
@@ -37,7 +37,7 @@ from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import (
     key_columns,
     tables_of,
 )
-from pragmatic_ddd_sqlalchemy.session.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
 
 _REMEDY = (
     "load both aggregates and their lists first, and run no query or flush between removing an "

@@ -9,14 +9,14 @@ from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 
 from pragmatic_ddd_sqlalchemy.backends.selection import user_tables_of
-from pragmatic_ddd_sqlalchemy.session.loading import UNCACHED
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import (
     Column,
     Key,
     in_batches,
     key_columns,
 )
-from pragmatic_ddd_sqlalchemy.session.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.structure.loading import UNCACHED
 
 RowId = tuple[sa.Table, object]
 

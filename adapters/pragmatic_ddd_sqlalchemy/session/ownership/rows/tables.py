@@ -7,8 +7,8 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session
 
-from pragmatic_ddd_sqlalchemy.session.loading import MAX_KEYS
-from pragmatic_ddd_sqlalchemy.session.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.structure.loading import MAX_KEYS
 
 Column = sa.Column[Any]
 Key = tuple[Any, ...]

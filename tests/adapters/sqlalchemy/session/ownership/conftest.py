@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_sqlalchemy.misuse import misuse
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.sqlalchemy.session.ownership.library import Book, Library
 from tests.adapters.sqlalchemy.session.ownership.shop import Base, Noted, Shop
 from tests.support.databases import EVERY_DATABASE, own_database

@@ -1,0 +1,1 @@
+"""The listeners for models and migrations, which importing the adapter registers."""

@@ -1,0 +1,1 @@
+"""What the tables and the back ends build on. It imports nothing else from the adapter."""

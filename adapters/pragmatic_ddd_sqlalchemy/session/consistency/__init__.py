@@ -1,0 +1,1 @@
+"""Keeps each aggregate consistent as a whole: versions, locks, hooks and invariants."""

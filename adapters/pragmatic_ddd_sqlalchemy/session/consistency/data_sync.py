@@ -1,0 +1,163 @@
+"""Calls of ``trigger_data_sync_hook``, once for each write of an aggregate.
+
+A flush calls the hooks of the aggregates that it writes. A repository or a unit of work calls the
+hook itself, because the hook may make the only change, and the flush then skips that aggregate.
+"""
+
+import contextlib
+from collections.abc import Iterator
+
+from sqlalchemy.orm import Session
+from sqlalchemy.orm.attributes import instance_state
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.invariants import has_invariants
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots, has_changed_column
+from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession, SessionWork, has_hook
+
+
+def sync_before_write(session: Session, aggregate: AggregateRoot) -> None:
+    """Call the hook of an aggregate that the caller is about to save."""
+    if not (isinstance(session, OutboxSession) and has_hook(aggregate)):
+        aggregate.trigger_data_sync_hook()
+        return
+    work, state = session.outbox_work, instance_state(aggregate)
+    work.synced.add(state)  # a query in the hook may flush
+    try:
+        # An INSERT needs the fields that the hook derives.
+        with session.no_autoflush if state.pending else contextlib.nullcontext():
+            _call(work, aggregate)
+    except BaseException:
+        work.synced.discard(state)
+        raise
+    work.synced.add(state)
+
+
+def sync_before_delete(session: Session, aggregate: AggregateRoot) -> None:
+    """Call the hook of an aggregate that is marked for deletion, unless the flush will call it."""
+    if has_hook(aggregate) and not isinstance(session, OutboxSession):
+        with session.no_autoflush, _without_new_children(session, aggregate):
+            aggregate.trigger_data_sync_hook()
+
+
+def sync_registered(session: OutboxSession, aggregate: AggregateRoot) -> None:
+    """Call the hook of a registered aggregate, unless a flush has already called it.
+
+    The next flush calls it again after a further change, but cannot see unmapped attributes change.
+    """
+    if not has_hook(aggregate):
+        return
+    stack, state = session.outbox_work.stack, instance_state(aggregate)
+    if stack is None or stack.write_of(state) is None or _has_unmapped_attributes(state):
+        sync_before_write(session, aggregate)
+
+
+def sync_before_flush(session: OutboxSession, found: ChangedRoots) -> None:
+    """Call the hooks of the aggregates that the flush inserts, updates or deletes."""
+    work, deleted = session.outbox_work, session.deleted
+    stack = work.stack or FrameStack()
+    written = [*session.new, *deleted, *_updated(session, stack, found)]
+    for state, one in {instance_state(one): one for one in written if has_hook(one)}.items():
+        if state in work.synced:
+            work.synced.remove(state)
+        elif one in deleted:
+            with _without_new_children(session, one):
+                _call(work, one)
+        elif work.has_handler and _has_only_session_changes_to_children(stack, state, one):
+            _call_without_events(work, one)
+        elif one in session:
+            _call(work, one)
+    stack.touched_for_children.clear()
+
+
+def drop_hook_events(work: SessionWork, aggregate: AggregateRoot) -> None:
+    """Drop the events of a new aggregate's hook after a rollback. A retry raises them again."""
+    raised = {id(one) for one in work.hook_events.pop(instance_state(aggregate), ())}
+    if raised:
+        events = aggregate.triggered_events
+        events.reset(tuple(one for one in events.mark() if id(one) not in raised))
+
+
+def _updated(session: OutboxSession, stack: FrameStack, found: ChangedRoots) -> Iterator[object]:
+    """Yield the stored aggregates that need their hook in this flush, some more than once."""
+    for one in session.dirty:
+        if has_hook(one) and is_due(state := instance_state(one)):
+            if state in stack.top.changed_roots and stack.write_of(state) is None:
+                touch(one)  # a write at the commit would call the hook again
+            yield one
+    for state, pin in stack.unwritten.items():
+        if pin.event_count and version_key(state.mapper) is not None:
+            yield pin.aggregate
+    for state, root in found.roots.items():
+        is_written_later = version_key(state.mapper) is not None and not stack.write_of(state)
+        is_locked = session.outbox_work.held is not None or has_invariants(root)
+        if not is_written_later and (is_locked or state in stack.pins):
+            yield root
+
+
+def _call(work: SessionWork, aggregate: AggregateRoot) -> None:
+    events = aggregate.triggered_events
+    count = len(events)
+    aggregate.trigger_data_sync_hook()
+    if work.mutations.is_active:
+        work.mutations.flag_after_hook(aggregate)
+    if len(events) > count:
+        work.hook_events.setdefault(instance_state(aggregate), []).extend(events.mark()[count:])
+
+
+def _has_only_session_changes_to_children(
+    stack: FrameStack, state: State, root: AggregateRoot
+) -> bool:
+    """Return whether only a root's children have changed, and not through a unit of work."""
+    if not state.persistent or root.triggered_events or state.key in stack.changed_by_unit:
+        return False
+    return state in stack.touched_for_children or not (state.modified and is_due(state))
+
+
+def _call_without_events(work: SessionWork, root: AggregateRoot) -> None:
+    """Call the hook of a root that has no events, and drop those that it raises.
+
+    Up to 0.5.0, the hook did not run in this case. A subscriber of its event may therefore add a
+    child, and would trigger itself forever.
+    """
+    _call(work, root)
+    if root.triggered_events:
+        root.triggered_events.cut_back(0)
+        misuse.once("data-sync-events-dropped").warn(
+            f"the events of {type(root).__qualname__}.trigger_data_sync_hook are not stored when "
+            "a handler's Session has changed only a child: to store them, let the handler take an "
+            "IUnitOfWork, and make sure that they do not trigger it again"
+        )
+
+
+@contextlib.contextmanager
+def _without_new_children(session: Session, deleted: AggregateRoot) -> Iterator[None]:
+    """Expunge the children that the block adds, which SQLAlchemy would insert without a parent."""
+    before = _pending_children(deleted)
+    yield
+    for state, child in _pending_children(deleted).items():
+        if state not in before and child in session:
+            session.expunge(child)
+
+
+def _pending_children(aggregate: AggregateRoot) -> dict[State, object]:
+    root: State = instance_state(aggregate)
+    related = root.mapper.cascade_iterator(
+        "save-update", root, halt_on=lambda state: issubclass(state.class_, AggregateRoot)
+    )
+    return {state: one for one, _, state, _ in related if state.pending}
+
+
+def is_due(state: State) -> bool:
+    """Return whether a dirty aggregate needs its hook in this flush."""
+    if not state.committed_state or has_changed_column(state):  # flag_dirty() marks no attribute
+        return True
+    return any(one.key in state.committed_state for one in state.mapper.relationships)
+
+
+def _has_unmapped_attributes(state: State) -> bool:
+    mapped = state.mapper.attrs
+    return any(name not in mapped and not name.startswith("_sa_") for name in state.dict)

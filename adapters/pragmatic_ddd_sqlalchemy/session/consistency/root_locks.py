@@ -1,0 +1,117 @@
+"""Optimistic locking of the roots whose children a unit of work or a handler changes.
+
+A root with invariants is locked in every session.
+
+Each flush records those roots in the current savepoint's frame. The commit then writes the ones
+that the transaction has not written anyway, so a change to children adds at most one version.
+"""
+
+from sqlalchemy.orm import Session, attributes, class_mapper, object_mapper
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.invariants import has_invariants
+from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import is_due
+from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
+from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import cascaded_tables
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots, root_mappers
+
+
+def note_changed_roots(stack: FrameStack, found: ChangedRoots) -> None:
+    """Record the versioned roots that still need a write, with the version that was loaded."""
+    frame = stack.top
+    frame.unloaded_parents |= found.unloaded
+    for state, root in found.roots.items():
+        if has_invariants(root):
+            frame.to_check[state] = root
+        key = version_key(state.mapper)
+        if key is not None and stack.write_of(state) is None:
+            frame.changed_roots.setdefault(state, (root, state.dict.get(key)))
+
+
+def note_changed_by_unit(stack: FrameStack, found: ChangedRoots) -> None:
+    """Record that a unit of work has changed the children, so the hooks can raise events."""
+    stack.changed_by_unit.update(found.unloaded, (state.key for state in found.roots))
+
+
+def touch_changed_roots(session: Session, stack: FrameStack) -> None:
+    """Make the next flush write the recorded roots. No savepoint may be open."""
+    changed = stack.top.changed_roots
+    if not changed:
+        return
+    deleted = session.deleted
+    with session.no_autoflush:  # this may load a version
+        for state, (root, _) in changed.items():
+            if state.persistent and root not in deleted and stack.write_of(state) is None:
+                touch_for_children(stack, root)
+    changed.clear()
+
+
+def touch_before_cascade(session: Session, stack: FrameStack) -> None:
+    """Write the recorded roots now if the database may delete them along with another row.
+
+    The commit could not tell such a deletion from a concurrent one.
+    """
+    deleted = session.deleted
+    if not deleted:
+        return
+    tables = cascaded_tables({object_mapper(instance) for instance in deleted})
+    if not tables or all(tables.isdisjoint(mapper.tables) for mapper in root_mappers()):
+        return
+    changed = ChangedRoots(session)
+    for frame in stack.frames:
+        for root, _ in frame.changed_roots.values():
+            changed.add(root)
+        for identity in frame.unloaded_parents:  # a query may have loaded them since
+            parent: object = session.identity_map.get(identity)
+            if parent is not None:
+                changed.add(parent)
+    for state, root in changed.roots.items():
+        is_endangered = not tables.isdisjoint(state.mapper.tables) and root not in deleted
+        if is_endangered and version_key(state.mapper) and stack.write_of(state) is None:
+            touch_for_children(stack, root)
+
+
+def touch_for_children(stack: FrameStack, root: AggregateRoot) -> None:
+    """Make the next flush write a root, and record whether its children are the only reason."""
+    state = attributes.instance_state(root)
+    if not (state.modified and is_due(state)):
+        stack.touched_for_children.add(state)
+    touch(root)
+
+
+def load_changed_roots(session: Session, stack: FrameStack) -> None:
+    """Load and record the roots of children that were changed without their parents.
+
+    Call this after a flush, so that eagerly loaded collections include the changes.
+    """
+    unloaded = stack.top.unloaded_parents
+    while unloaded:
+        (kind, key, token), _ = unloaded.popitem()
+        if _is_unversioned_root(kind):
+            continue
+        parent = session.get(kind, key, identity_token=token)
+        if parent is not None:
+            found = ChangedRoots(session)
+            found.add(parent)
+            note_changed_roots(stack, found)
+            if (kind, key, token) in stack.changed_by_unit:
+                note_changed_by_unit(stack, found)
+
+
+def keep_loaded_versions(stack: FrameStack) -> None:
+    """Restore the versions that a savepoint's rollback has expired.
+
+    A reloaded version could be that of a concurrent change, which would then go unnoticed.
+    """
+    for frame in stack.frames:
+        for state, (root, version) in frame.changed_roots.items():
+            key = version_key(state.mapper)
+            is_expired = key in state.expired_attributes and version is not None
+            if key is not None and is_expired and stack.write_of(state) is None:
+                attributes.set_committed_value(root, key, version)
+
+
+def _is_unversioned_root(kind: type) -> bool:
+    mappers = class_mapper(kind).self_and_descendants
+    return issubclass(kind, AggregateRoot) and not any(map(version_key, mappers))

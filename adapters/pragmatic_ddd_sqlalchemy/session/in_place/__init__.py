@@ -1,0 +1,1 @@
+"""Stores the values that are changed in place, which the ORM does not notice."""

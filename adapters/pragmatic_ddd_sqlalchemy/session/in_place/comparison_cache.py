@@ -1,0 +1,76 @@
+"""Makes it cheap to compare many unchanged objects with their snapshots at every flush.
+
+Most of a comparison's time is overhead for each value. So the values of a batch of objects are
+pickled together. If that pickle and the snapshots are the same as when the batch was last found
+unchanged, it is still unchanged.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import attrs
+
+from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import fingerprint
+from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import (
+    may_have_changed_in_place,
+    mutable_attributes,
+    snapshots_of,
+)
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+
+_BATCH_SIZE = 32
+
+
+class _Batch:
+    """Some objects, with one entry in each list for each of their mutable attributes."""
+
+    def __init__(self, states: list[State]) -> None:
+        self.states = states
+        self._names: list[str] = []
+        self._values: list[dict[str, Any]] = []
+        self._snapshots: list[dict[str, Any]] = []
+        self._verified: object = None
+        for state in states:
+            cls: type = state.class_
+            mutable = mutable_attributes(cls)
+            for name in () if mutable is None else (*mutable.columns, *mutable.composites):
+                self._names.append(name)
+                self._values.append(state.dict)
+                self._snapshots.append(snapshots_of(state))
+
+    def is_unchanged(self) -> bool:
+        pickled = fingerprint(list(map(dict.get, self._values, self._names)))
+        inputs = pickled, list(map(dict.get, self._snapshots, self._names))
+        if inputs == self._verified:
+            return True
+        if pickled is None or any(state.modified for state in self.states):
+            return False
+        if any(map(may_have_changed_in_place, self.states)):
+            return False
+        self._verified = inputs
+        return True
+
+
+@attrs.define(eq=False)
+class ComparisonCache:
+    """The batches of one session. They refer to the objects' values until ``clear`` is called."""
+
+    _batches: dict[int, _Batch] = attrs.field(factory=dict)
+
+    def candidates(self, states: list[State]) -> Sequence[State]:
+        """Leave out objects that are known to be unchanged."""
+        end = len(states) - len(states) % _BATCH_SIZE
+        found = []
+        for start in range(0, end, _BATCH_SIZE):
+            members = states[start : start + _BATCH_SIZE]
+            batch = self._batches.get(start)
+            if batch is None or batch.states != members:
+                batch = _Batch(members)
+                self._batches[start] = batch
+            if not batch.is_unchanged():
+                found += members
+        return found + states[end:]
+
+    def clear(self) -> None:
+        """Release the values."""
+        self._batches.clear()

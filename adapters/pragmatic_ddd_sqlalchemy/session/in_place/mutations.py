@@ -1,0 +1,370 @@
+"""Stores the values that are changed in place, which the ORM does not notice.
+
+A session tracks the aggregates that have events, and all those that a repository, a unit of work or
+a handler can reach. Before a flush, it compares them with their snapshots and flags the changed
+columns. From then on, such a change behaves like an assignment.
+
+Every flush compares every tracked object, so the size of a transaction never changes a result.
+"""
+
+import contextlib
+import functools
+import gc
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import attrs
+from sqlalchemy import event, inspect
+from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, attributes
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd_sqlalchemy.session.in_place.comparison_cache import ComparisonCache
+from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import (
+    MutableAttributes,
+    copy_snapshots,
+    may_have_changed_in_place,
+    mutable_attributes,
+    mutable_classes,
+    take_snapshots,
+)
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.structure.children import (
+    ChangedRoots,
+    child_classes,
+    has_changed_column,
+    loaded_parts,
+)
+
+_HOLDS_PER_COLLECTION = 20_000  # comparing that many objects takes about as long as gc.collect()
+_STREAMED_PER_RELEASE = 1000
+
+_Column = tuple[State, str]
+_Unknown = dict[State, list[str]]  # the columns that cannot be compared
+
+
+@attrs.define(eq=False)
+class MutationTracker:
+    """Finds the changes made in place in one session.
+
+    Attributes:
+        classes: The classes whose instances are tracked even without events.
+        is_active: Whether it has tracked any object, so that other sessions can skip all calls.
+        is_flushing: Whether a flush is running.
+    """
+
+    classes: tuple[type, ...] = ()
+    is_active: bool = False
+    is_flushing: bool = False
+    _is_released: bool = False
+    _holds_since_collection: int = 0
+    _collection_backoff: int = 1
+    _repositories: list[Mapper[Any]] = attrs.field(factory=list)
+    # The values keep the objects alive during a transaction, because the identity map is weak.
+    _objects: dict[State, object] = attrs.field(factory=dict)
+    _with_events: dict[State, AggregateRoot] = attrs.field(factory=dict)
+    _with_new_events: dict[State, AggregateRoot] = attrs.field(factory=dict)
+    _cache: ComparisonCache = attrs.field(factory=ComparisonCache)
+    _savepoint_cache: ComparisonCache = attrs.field(factory=ComparisonCache)
+    _streamed: list[object] = attrs.field(factory=list)
+    _surviving_count: int = 0  # of the streamed objects, at the last release
+    _changed_before: dict[SessionTransaction, set[_Column]] = attrs.field(factory=dict)
+
+    def track_classes(self, session: Session, classes: Sequence[type]) -> None:
+        """Track the present and future roots and children that are instances of some classes."""
+        added = [cls for cls in classes if not issubclass(cls, self.classes)]
+        if added:
+            self.classes += tuple(added)
+            for instance in session:
+                self.enter(session, instance)
+
+    def track_repository(self, session: Session, root: Mapper[Any]) -> None:
+        """Track the aggregates of a repository, whose custom queries use the session directly."""
+        if not issubclass(root.class_, self.classes):
+            # Its children are looked up later, because their modules may not be imported yet.
+            self._repositories.append(root)
+            self.track_classes(session, [root.class_])
+
+    def enter(self, session: Session, instance: object) -> None:
+        """Track an object that has entered the session, if its class is tracked."""
+        while self._repositories:
+            self.track_classes(session, mutable_classes(self._repositories.pop()))
+        cls: type = type(instance)
+        if mutable_attributes(cls) is not None and isinstance(instance, self.classes):
+            self._objects[attributes.instance_state(instance)] = instance
+            self.is_active = True
+
+    def note_streamed(self, state: State) -> None:
+        """In a plain session, free an object from ``yield_per`` once the program has dropped it."""
+        if self.is_active and object not in self.classes:
+            if len(self._streamed) >= max(_STREAMED_PER_RELEASE, 2 * self._surviving_count):
+                self._release_streamed()
+            self._streamed.append(state.obj())
+
+    def note_event(self, aggregate: AggregateRoot) -> None:
+        """Track an aggregate until the transaction ends."""
+        state = attributes.instance_state(aggregate)
+        if mutable_classes(state.mapper):
+            self.is_active = True
+            self._with_events[state] = aggregate
+            if state not in self._with_new_events:
+                self._with_new_events[state] = aggregate
+                if not self.is_flushing:
+                    _flag_changes([state])  # a query that overwrites it must drop the event
+
+    def leave(self, instance: object) -> None:
+        """Stop tracking an object that has left the session."""
+        state = attributes.instance_state(instance)
+        self._objects.pop(state, None)
+        self._clear_caches()
+        self._with_new_events.pop(state, None)
+        if (root := self._with_events.pop(state, None)) is not None and root.triggered_events:
+            _flag_changes(loaded_parts(state))  # the events of unflushed changes leave with them
+
+    @contextlib.contextmanager
+    def flushing(self, session: Session) -> Iterator[None]:
+        """Flag the changes that the block's flush should write."""
+        self._flag(session, self._tracked())
+        self.is_flushing = True
+        try:
+            yield
+        finally:
+            self.is_flushing = False
+
+    def flag_all(self, session: Session, committing: FrameStack | None = None) -> None:
+        """Flag every change, before a savepoint or a commit."""
+        self._flag(session, self._all_tracked(session), committing)
+
+    def flag_before_rollback(self, session: Session) -> None:
+        """Flag the changes that were made outside a transaction. That begins one."""
+        _flag_changes(self._all_tracked(session))
+
+    def flag_after_hook(self, aggregate: AggregateRoot) -> None:
+        """Flag what a data-sync hook has changed, so that the running flush writes it."""
+        _flag_changes(self._tracked_parts([attributes.instance_state(aggregate)]), may_query=True)
+
+    def before_discarding(self, instance: object | None = None) -> None:
+        """Flag the changes of an object, or of all, that is about to be expired."""
+        if not self.is_active:
+            return
+        if instance is None:
+            states = self._tracked()
+        elif isinstance(state := inspect(instance, raiseerr=False), InstanceState):
+            states = self._tracked_parts([state])
+        else:
+            return  # SQLAlchemy reports the invalid argument
+        _flag_changes(states)
+
+    def begin_savepoint(self, session: Session, savepoint: SessionTransaction) -> None:
+        """Note the changes of untracked objects, which a rollback of the savepoint must keep."""
+        if object not in self.classes:
+            self._changed_before[savepoint] = self._differing_columns(session)
+
+    def end_savepoint(
+        self, session: Session, savepoint: SessionTransaction, *, is_rolled_back: bool
+    ) -> None:
+        """Expire the unflushed changes of a rolled-back savepoint, as for assignments."""
+        changed_before = self._changed_before.pop(savepoint, None)
+        if not is_rolled_back:
+            return
+        if changed_before is not None:
+            # A method may have failed before its event. The next event would store that change.
+            for state, name in self._differing_columns(session) - changed_before:
+                if (instance := state.obj()) is not None:
+                    Session.expire(session, instance, [name])
+        for state in self._all_tracked(session):
+            instance = state.obj()
+            mutable = _mutable_of(state)
+            if mutable and state.persistent and (names := mutable.differing_columns(state)):
+                Session.expire(session, instance, names)  # the override would drop older events
+
+    def hold_again(self) -> None:
+        """Keep the objects of earlier transactions alive, because a query may return them again."""
+        if self._is_released:
+            self._is_released = False
+            self._clear_caches()
+            self._free_cycles()
+            self._objects = {state: state.obj() for state in self._objects}
+
+    def end_transaction(self) -> None:
+        """Release the objects. Those that the program still refers to stay tracked."""
+        self._objects = {state: None for state in self._objects if state.obj() is not None}
+        self._is_released = True
+        self._with_events.clear()
+        self._with_new_events.clear()
+        self._streamed.clear()
+        self._surviving_count = 0
+        self._clear_caches()
+
+    def _release_streamed(self) -> None:
+        """Release the unchanged objects and their children, and hold again those that survive."""
+        self._clear_caches()
+        streamed = list(map(attributes.instance_state, self._streamed))
+        parts = [
+            part for state in streamed for part in loaded_parts(state) if part in self._objects
+        ]
+        for part in parts:
+            if not may_have_changed_in_place(part):
+                self._objects[part] = None
+        self._streamed.clear()
+        if sum(part.obj() is not None for part in parts) > len(parts) / 2 and gc.isenabled():
+            gc.collect()  # a backref makes a reference cycle
+        for part in parts:
+            self._objects[part] = part.obj()
+            if self._objects[part] is None:
+                del self._objects[part]
+        self._streamed = [instance for state in streamed if (instance := state.obj()) is not None]
+        self._surviving_count = len(self._streamed)
+
+    def _clear_caches(self) -> None:
+        self._cache.clear()
+        self._savepoint_cache.clear()
+
+    def _differing_columns(self, session: Session) -> set[_Column]:
+        states = list(map(attributes.instance_state, session.identity_map.values()))
+        return {
+            (state, name)
+            for state in self._savepoint_cache.candidates(states)
+            if (mutable := _mutable_of(state))
+            for name in mutable.differing_columns(state)
+        }
+
+    def _free_cycles(self) -> None:
+        """Occasionally free the released objects that only refer to each other, as by a backref.
+
+        The garbage collector rarely runs in the moment between two transactions. Without this, a
+        long session would keep every aggregate, and compare it at every commit.
+        """
+        self._holds_since_collection += len(self._objects)
+        is_due = self._holds_since_collection >= _HOLDS_PER_COLLECTION * self._collection_backoff
+        if not (is_due and gc.isenabled()):
+            return
+        self._holds_since_collection = 0
+        gc.collect()
+        alive = sum(state.obj() is not None for state in self._objects)
+        was_useful = alive < len(self._objects) / 2
+        self._collection_backoff = 1 if was_useful else self._collection_backoff * 2
+
+    def _tracked(self) -> list[State]:
+        if object in self.classes:  # the aggregates with events have no further parts
+            return list(self._objects)
+        return list(dict.fromkeys([*self._objects, *self._tracked_parts(self._with_events)]))
+
+    def _tracked_parts(self, owners: Iterable[State]) -> list[State]:
+        return [
+            part
+            for owner in dict.fromkeys(owners)
+            if mutable_classes(owner.mapper)
+            for part in loaded_parts(owner)
+            if owner in self._with_events or part in self._objects
+        ]
+
+    def _all_tracked(self, session: Session) -> list[State]:
+        """Include the changed children that were loaded by a query instead of a relationship."""
+        states = dict.fromkeys(self._tracked())
+        classes = {
+            cls
+            for root in self._with_events
+            for cls in mutable_classes(root.mapper)
+            if not issubclass(cls, (AggregateRoot, *self.classes))
+        }
+        for child in session.identity_map.values() if classes else ():
+            state = attributes.instance_state(child)
+            if state.class_ in classes and state not in states:
+                mutable = _mutable_of(state)
+                is_changed = mutable is not None and mutable.differing_columns(state)
+                if is_changed and self._with_events.keys() & _roots_of(session, state):
+                    states[state] = None
+        return list(states)
+
+    def _flag(
+        self, session: Session, states: list[State], committing: FrameStack | None = None
+    ) -> None:
+        if unknown := _flag_changes(self._cache.candidates(states), may_query=True):
+            changed = self._changed_roots(session, committing)
+            for state, names in unknown.items():
+                owners = [state, *_roots_of(session, state)]
+                if any(owner in changed or has_changed_column(owner) for owner in owners):
+                    _flag_columns(state, names)
+        self._with_new_events.clear()
+
+    def _changed_roots(self, session: Session, committing: FrameStack | None) -> set[State]:
+        """Return the roots with events or changed children, and at a commit those written."""
+        found = ChangedRoots(session)
+        with session.no_autoflush:
+            found.add_unflushed()
+        roots = set(found.roots)
+        roots.update(
+            state for state, root in self._with_new_events.items() if root.triggered_events
+        )
+        if committing is not None:
+            roots.update(committing.top.writes, committing.top.changed_roots)
+        return roots
+
+
+@functools.cache
+def track_mutations() -> None:
+    """Register the mapper listeners that trackers rely on. Idempotent."""
+    take_snapshots()
+    event.listen(Mapper, "after_configured", _forget_classes)
+
+
+def _forget_classes() -> None:
+    """A new mapper may be a child or a subclass."""
+    child_classes.cache_clear()
+    mutable_classes.cache_clear()
+
+
+def flag_possible_changes(instance: object) -> None:
+    """Flag the changes of an object and its children, and the values that cannot be compared."""
+    owner = attributes.instance_state(instance)
+    if mutable_classes(owner.mapper):
+        for state, names in _flag_changes(loaded_parts(owner), may_query=True).items():
+            _flag_columns(state, names)
+
+
+@contextlib.contextmanager
+def merging_changes(session: Session, given: object, *, load: bool) -> Iterator[None]:
+    """Let the block's ``merge`` carry over the changes that were made in place."""
+    owner = attributes.instance_state(given)
+    is_mutable = isinstance(given, AggregateRoot) and mutable_classes(owner.mapper)
+    parts = loaded_parts(owner) if is_mutable else []
+    for state in parts:
+        if mutable := _mutable_of(state):
+            mutable.copy_composites(state)  # merge() copies only columns
+    yield
+    for state in () if load else parts:
+        if state.key is not None and (merged := session.identity_map.get(state.key)) is not None:
+            copy_snapshots(state, attributes.instance_state(merged))
+
+
+def _flag_changes(states: Iterable[State], *, may_query: bool = False) -> _Unknown:
+    unknown = {}
+    for state in states:
+        instance = state.obj()  # keeps it alive meanwhile
+        mutable = _mutable_of(state)
+        if instance is None or mutable is None or state.was_deleted:
+            continue
+        if names := mutable.flag_changes(state, may_query=may_query):
+            unknown[state] = names
+    return unknown
+
+
+def _flag_columns(state: State, names: Iterable[str]) -> None:
+    instance = state.obj()  # keeps it alive meanwhile
+    mutable = _mutable_of(state)
+    if instance is not None and mutable is not None:
+        for name in names:
+            mutable.flag_column(state, name, if_unknown=True)
+
+
+def _roots_of(session: Session, state: State) -> Iterable[State]:
+    found = ChangedRoots(session)
+    if (instance := state.obj()) is not None:
+        with session.no_autoflush:  # this may load a foreign key
+            found.add(instance)
+    return found.roots
+
+
+def _mutable_of(state: State) -> MutableAttributes | None:
+    cls: type = state.class_  # mypy does not take type[Any] for hashable
+    return mutable_attributes(cls)

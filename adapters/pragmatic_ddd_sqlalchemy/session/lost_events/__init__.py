@@ -1,0 +1,1 @@
+"""Stops or reports a session that would lose events or writes."""

@@ -1,0 +1,154 @@
+"""The parents that have listed each child in a transaction, and the commit's decision."""
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+
+import attrs
+from sqlalchemy.orm import Session
+from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.collections import collection_adapter
+
+from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_backref_entries
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import ListOfParent, State
+from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, loaded_members
+
+Link = tuple[State, Relationship]  # a child, and the relationship through which parents hold it
+
+
+@attrs.define(eq=False)
+class Claim:
+    """The parents that have listed one child in one relationship. Some may no longer list it.
+
+    Attributes:
+        origin: The parent under which the child was stored, if that was loaded.
+        parents: That parent and those that have received the child, in the order of receipt.
+        had_no_parent: Whether the child was stored without a parent in this relationship.
+        was_received: Whether any parent has received the child.
+        caused_deletion: Whether the child was deleted because it lost this parent.
+    """
+
+    origin: object
+    parents: list[object]
+    had_no_parent: bool = False
+    was_received: bool = False
+    caused_deletion: bool = False
+
+    def receive(self, parent: object) -> None:
+        """Record that a parent is the latest to receive the child."""
+        earlier = [known for known in self.parents if known is not parent]
+        self.parents = [*earlier, parent]
+        self.was_received = True
+
+
+@attrs.frozen(eq=False)
+class Decision:
+    """The check of the lists at a commit, or at the end of a joined command. It follows a flush.
+
+    Attributes:
+        session: The session.
+        claims: The claims of the transaction.
+    """
+
+    session: Session
+    claims: dict[Link, Claim]
+    _members: dict[ListOfParent, Collection[State]] = attrs.field(factory=dict)
+
+    def leave_one_parent(self, lists: Iterable[ListOfParent]) -> bool:
+        """Remove each child of these lists from its former parent. Return whether any had one.
+
+        Raises:
+            UnitOfWorkError: Two new parents list a child. No list was changed.
+        """
+        moves: dict[Link, tuple[object, object]] = {}
+        for parent, relationship in lists:
+            for child in self._listed_by(parent, relationship):
+                if move := self._move_of(child, relationship):
+                    moves[child, relationship] = move
+        for (child, relationship), (former, owner) in moves.items():
+            _remove(former, relationship, child.obj())
+            place = "list" if relationship.uselist else "field"
+            steps = (
+                "remove it and then append it"
+                if relationship.uselist
+                else "set the first field to None"
+            )
+            misuse.once("child-in-two-parents").warn(
+                f"one {child.class_.__name__} has moved from {_path(former, relationship)} to "
+                f"{_path(owner, relationship)}, although it was still in the first {place}: "
+                f"to move a child, {steps}; to copy it, create a new one"
+            )
+        return bool(moves)
+
+    def _move_of(self, child: State, relationship: Relationship) -> tuple[object, object] | None:
+        """Return the parent that loses a child and the one that keeps it, if two list it."""
+        claim = self.claims.get((child, relationship))
+        if claim is None or len(claim.parents) <= 1 or not child.persistent:
+            return None
+        holders = [
+            parent
+            for parent in claim.parents
+            if child in self._listed_by(instance_state(parent), relationship)
+        ]
+        new_parents = [parent for parent in holders if parent is not claim.origin]
+        if len(new_parents) > 1:
+            paths = " and ".join(_path(parent, relationship) for parent in new_parents[:2])
+            name = child.class_.__name__
+            raise UnitOfWorkError(
+                f"{paths} have both received the same {name}, but a child has one parent: create "
+                f"a new {name} for each of them"
+            )
+        return (holders[0], holders[1]) if len(holders) > 1 else None
+
+    def _listed_by(self, parent: State, relationship: Relationship) -> Collection[State]:
+        if (parent, relationship) not in self._members:
+            is_stored = parent.persistent and parent.session is self.session
+            children = loaded_members(parent, relationship) if is_stored else ()
+            self._members[parent, relationship] = dict.fromkeys(map(instance_state, children))
+        return self._members[parent, relationship]
+
+
+def check_listed_once(parent: State, relationship: Relationship) -> None:
+    """Reject a list that holds a child twice, because the child has only one row."""
+    children = loaded_members(parent, relationship)
+    if len(set(map(id, children))) == len(children):
+        return
+    drop_backref_entries(parent, relationship)
+    counts = Counter(map(instance_state, loaded_members(parent, relationship)))
+    ((child, count),) = counts.most_common(1)
+    if count > 1:
+        name = child.class_.__name__
+        raise UnitOfWorkError(
+            f"{_path(parent.obj(), relationship)} lists the same {name} {count} times, but only "
+            f"one would be stored: create a new {name} for each entry"
+        )
+
+
+def is_shallow_copy(instance: object) -> bool:
+    """Return whether an object shares the state of another, which SQLAlchemy would store."""
+    return instance_state(instance).obj() is not instance
+
+
+def shallow_copy_error(instance: object) -> UnitOfWorkError:
+    """Return the error for an object for which ``is_shallow_copy`` is true."""
+    name = type(instance).__name__
+    return UnitOfWorkError(
+        f"a copy.copy() of {name} cannot be stored: change the original, or create a new one "
+        f"with {name}(...)"
+    )
+
+
+def _remove(parent: object, relationship: Relationship, child: object) -> None:
+    children = getattr(parent, relationship.key)
+    if not relationship.uselist:
+        setattr(parent, relationship.key, None)
+    elif isinstance(children, list):  # remove() compares with ==, so it may find another child
+        del children[list(map(id, children)).index(id(child))]
+    else:
+        collection_adapter(children).remove_with_event(child)
+
+
+def _path(parent: object, relationship: Relationship) -> str:
+    return f"{type(parent).__name__}({id_of(parent)!r}).{relationship.key}"

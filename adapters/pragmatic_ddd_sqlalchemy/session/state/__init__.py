@@ -1,0 +1,1 @@
+"""The events and writes of a session's transaction, tracked per savepoint."""

@@ -1,0 +1,603 @@
+"""The events and writes of a session's transaction, tracked per savepoint.
+
+The outermost transaction and each open savepoint have a frame on a stack::
+
+    outermost transaction    frame ◀─┐
+      └─ savepoint           frame ──┘ merged on release, discarded on rollback
+           └─ savepoint      frame
+
+The stack is dropped when the outermost transaction ends, so nothing leaks into the next one.
+"""
+
+import datetime as dt
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+import attrs
+from sqlalchemy import Connection, RootTransaction, Transaction
+from sqlalchemy.orm import InstanceState, RelationshipProperty, Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state
+
+from pragmatic_ddd._orm import ORM_STATE
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent, TriggeredEvents
+from pragmatic_ddd.domain.aggregate import (
+    EventsMark,
+    PendingItem,
+    claim_events,
+    forget_operations,
+    pull_broken_rules,
+)
+from pragmatic_ddd.domain.invariants import has_invariants
+from pragmatic_ddd.domain.scheduling import TimerRequest
+from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError, UnitOfWorkError
+from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
+from pragmatic_ddd.ports.timers import TimerChange
+from pragmatic_ddd_sqlalchemy.session.state.unmapped import UnmappedAggregates
+
+State = InstanceState[Any]
+Identity = tuple[Any, ...]  # a key of the identity map: class, primary key and identity token
+ListOfParent = tuple[State, RelationshipProperty[Any]]  # a parent, and its relationship to children
+Operations = Sequence[tuple[AggregateRoot, list[str]]]  # aggregates, and their operations' codes
+
+_BUILT = DomainEvent | TimerRequest
+
+
+@attrs.frozen(eq=False)
+class Write:
+    """A version-checked write of an aggregate's row.
+
+    Attributes:
+        connection: The connection that wrote it.
+        version: The new version, or ``None`` if the database generated it and it is not loaded yet.
+        event_count: The number of events that the aggregate had raised by then.
+        is_new: Whether the row was inserted in the same frame.
+    """
+
+    connection: Connection
+    version: object
+    event_count: int
+    is_new: bool = False
+
+
+@attrs.define(eq=False)
+class EventStatus:
+    """Whether a session's transaction still has events to store. Outlives the session.
+
+    Attributes:
+        has_unstored: Whether it had unstored events as of the last flush or recorded message.
+        has_ended: Whether the session's transaction has ended.
+        left_in: Connection transactions that still contain its writes, but not its events.
+    """
+
+    has_unstored: bool = False
+    has_ended: bool = False
+    left_in: "Sequence[ref[RootTransaction]]" = ()
+
+
+@attrs.define(eq=False)
+class Pin:
+    """A strong reference to an aggregate with events, because the identity map is weak.
+
+    Attributes:
+        aggregate: The aggregate.
+        built: During a commit, its events so far, with deferred events evaluated.
+        left_with: If it has left the session, how many of its events this transaction still stores.
+        committed_count: How many of its events a handler with ``allow_commit=True`` has committed.
+        flushed_count: How many events it had at the last flush, even if that wrote nothing.
+    """
+
+    aggregate: AggregateRoot
+    built: list[DomainEvent | TimerRequest] = attrs.field(factory=list)
+    left_with: int | None = None
+    committed_count: int = 0
+    flushed_count: int = 0
+    _events: TriggeredEvents = attrs.field(init=False)
+
+    @_events.default
+    def _events_of_the_aggregate(self) -> TriggeredEvents:
+        return self.aggregate.triggered_events  # the same object for the aggregate's lifetime
+
+    @property
+    def event_count(self) -> int:
+        """How many events this transaction has to store for it."""
+        raised = len(self._events)
+        return raised if self.left_with is None else min(raised, self.left_with)
+
+    def begin(self) -> None:
+        """Begin a commit with the events that are ready, up to the first deferred one."""
+        events = self._to_store()
+        self.built.clear()
+        for event in events:
+            if not isinstance(event, _BUILT):
+                break
+            self.built.append(event)
+
+    def build(self) -> bool:
+        """Build the events that are not built yet; return whether there were any."""
+        events = self._to_store()[len(self.built) :]
+        for event in events:
+            self.built.append(event if isinstance(event, _BUILT) else event())
+        return bool(events)
+
+    def _to_store(self) -> EventsMark:
+        events = self._events.mark()
+        return events if self.left_with is None else events[: self.left_with]
+
+
+@attrs.define(eq=False)
+class Frame:
+    """The changes made in one transaction or savepoint, excluding open savepoints inside it.
+
+    Attributes:
+        transaction: The transaction or savepoint.
+        marks: Each aggregate's event count just before its first event in this frame.
+        writes: Versioned writes. The keys are weak, because most written aggregates have no events.
+        records: Recorded messages and changes to timers that have no aggregate.
+        recorded: For each aggregate, the ids of its events from ``record_event``. They share the
+            outcome of this frame, whatever happens to the aggregate.
+        removals: For each deleted aggregate, the changes that cancel its timers.
+        successors: The sagas that were added after a removal. This keeps them in the identity map.
+        carried: For each instance passed to ``merge``, how many events were copied from it.
+        changed_roots: Unwritten roots whose children have changed, each with its loaded version.
+        unloaded_parents: The parents of changed children, if they were not in the session.
+        to_check: The changed roots that have invariants.
+        reread: The relationships that were set to their stored members for that check.
+        changed_lists: The lists of children that flushes have written, each with its parent.
+        rejection: Why those lists cannot be committed, if a flush has found a reason.
+        removed_versions: For each deleted root's identity, the version of its deletion.
+        loaded_versions: For each updated root's identity, its version before this frame's writes.
+        undo: What a rollback of this savepoint must call, in reverse order.
+    """
+
+    transaction: SessionTransaction
+    marks: dict[State, int] = attrs.field(factory=dict)
+    writes: "WeakKeyDictionary[State, Write]" = attrs.field(factory=WeakKeyDictionary)
+    records: list[OutboxMessage | TimerChange] = attrs.field(factory=list)
+    recorded: dict[State, set[str]] = attrs.field(factory=dict)
+    removals: dict[State, list[TimerChange]] = attrs.field(factory=dict)
+    successors: list[AggregateRoot] = attrs.field(factory=list)
+    carried: dict[State, tuple[AggregateRoot, int]] = attrs.field(factory=dict)
+    changed_roots: dict[State, tuple[AggregateRoot, object]] = attrs.field(factory=dict)
+    unloaded_parents: dict[Identity, None] = attrs.field(factory=dict)  # an ordered set
+    to_check: dict[State, AggregateRoot] = attrs.field(factory=dict)
+    reread: list[tuple[State, str]] = attrs.field(factory=list)
+    changed_lists: dict[ListOfParent, object] = attrs.field(factory=dict)
+    rejection: UnitOfWorkError | None = None
+    removed_versions: dict[object, object] = attrs.field(factory=dict)
+    loaded_versions: dict[Identity, object] = attrs.field(factory=dict)
+    undo: list[Callable[[], None]] = attrs.field(factory=list)
+
+    def has_inserted(self, state: State) -> bool:
+        """Return whether the aggregate was inserted in this frame."""
+        write = self.writes.get(state)
+        return write is not None and write.is_new
+
+    def note_write(self, state: State, write: Write) -> None:
+        """Record an aggregate's latest write, preserving ``is_new``."""
+        is_new = write.is_new or self.has_inserted(state)
+        self.writes[state] = write if is_new == write.is_new else attrs.evolve(write, is_new=is_new)
+
+    def absorb(self, released: "Frame") -> None:
+        """Merge the frame of a released savepoint into this one."""
+        for state, mark in released.marks.items():
+            self.marks.setdefault(state, mark)
+        for state, write in released.writes.items():
+            self.note_write(state, write)
+        self.records += released.records
+        for state, event_ids in released.recorded.items():
+            self.recorded.setdefault(state, set()).update(event_ids)
+        self.removals |= released.removals
+        self.successors += released.successors
+        self.carried |= released.carried
+        for state, changed in released.changed_roots.items():
+            self.changed_roots.setdefault(state, changed)
+        self.unloaded_parents |= released.unloaded_parents
+        self.to_check |= released.to_check
+        self.reread += released.reread
+        self.changed_lists |= released.changed_lists
+        self.rejection = self.rejection or released.rejection
+        self.removed_versions |= released.removed_versions
+        for identity, version in released.loaded_versions.items():
+            self.loaded_versions.setdefault(identity, version)
+        self.undo += released.undo
+
+
+@attrs.define(eq=False)
+class FrameStack:
+    """The outermost transaction of a session and its open savepoints.
+
+    Attributes:
+        frames: The frames, outermost first.
+        pins: Aggregates that have collected events, operations or broken rules.
+        unmapped: The aggregates that hand-written repositories store, if there are any.
+        returned: The aggregates that a command returns, which the commit loads completely.
+        unwritten: Pinned aggregates that still need a versioned write.
+        unflushed: The pins that have collected events since the last flush.
+        annotated: The aggregates that may have operations or broken rules. A joined command visits
+            only these, and not those of all earlier commands.
+        connection: The connection for the outbox rows, once it is known.
+        checked: Aggregates that are known to use the same connection.
+        commits_begun: The stack depth of each unfinished commit that began with savepoints open.
+        is_committed: Whether the innermost transaction has just been committed or released.
+        is_touched: Whether the unwritten aggregates are already marked for the next flush.
+        is_inserting: Whether the INSERT of the events has begun and was not rejected.
+        is_sealed: Whether the events have been written to the outbox.
+        rule_error: The error for broken rules. Once it is set, only a rollback is possible.
+        stored: The rows written to the outbox.
+        reservation: The eager publisher's reservation for those rows.
+        timer_due_in: The time until the first timer that it has set is due.
+        remember_subscriptions: The result of ``IJobSubscribers.register``.
+        is_joined: Whether the session is bound to a connection, whose owner commits.
+        shares: For each connection's root transaction, the transaction that a rollback of the
+            session ends.
+        status: The status that commit checks use if the session is garbage collected.
+        has_flushed: Whether the session has flushed any change.
+        stored_states: The results of ``stored_state``.
+        touched_for_children: The roots that the next flush writes only because of their children.
+        changed_by_unit: In a handler, the parents of the children that a unit of work has changed.
+        written_columns: The attributes that flushes have written, for objects under invariants.
+        first_frame: The index of the frame where the current unit of work began. In a joined one,
+            ``has_inserted``, ``has_flushed`` and ``stored_states`` ignore what happened before.
+    """
+
+    frames: list[Frame] = attrs.field(factory=list)
+    pins: dict[State, Pin] = attrs.field(factory=dict)
+    unwritten: dict[State, Pin] = attrs.field(factory=dict)
+    unflushed: set[Pin] = attrs.field(factory=set)
+    annotated: set[State] = attrs.field(factory=set)
+    unmapped: UnmappedAggregates | None = None
+    returned: Sequence[AggregateRoot] = ()
+    connection: Connection | None = None
+    checked: set[State] = attrs.field(factory=set)
+    commits_begun: list[int] = attrs.field(factory=list)
+    is_committed: bool = False
+    is_touched: bool = False
+    is_inserting: bool = False
+    is_sealed: bool = False
+    rule_error: DomainError | None = None
+    stored: list[StoredMessage] = attrs.field(factory=list)
+    reservation: Reservation | None = None
+    timer_due_in: dt.timedelta | None = None
+    remember_subscriptions: Callable[[], None] | None = None
+    is_joined: bool = False
+    shares: dict[RootTransaction, Transaction] = attrs.field(factory=dict)
+    status: EventStatus = attrs.field(factory=EventStatus)
+    has_flushed: bool = False
+    stored_states: dict[Identity, AggregateRoot] = attrs.field(factory=dict)
+    touched_for_children: set[State] = attrs.field(factory=set)
+    changed_by_unit: set[Identity | None] = attrs.field(factory=set)
+    written_columns: dict[State, set[str]] = attrs.field(factory=dict)
+    first_frame: int = 0
+
+    @property
+    def is_unstored(self) -> bool:
+        """Whether recorded messages or events of flushed aggregates are not yet in the outbox."""
+        if self.is_sealed:
+            return False
+        for frame in self.frames:
+            if frame.records:
+                return True
+        if self.unmapped is not None and self.unmapped.has_events:
+            return True
+        return any(pin.event_count and self.write_of(state) for state, pin in self.pins.items())
+
+    @property
+    def has_events(self) -> bool:
+        """Whether a commit would store an event or a job, or change a timer."""
+        if self.unmapped is not None and self.unmapped.has_events:
+            return True
+        has_records = any(frame.records for frame in self.frames)
+        return has_records or any(pin.event_count for pin in self.pins.values())
+
+    @property
+    def aggregates(self) -> list[AggregateRoot]:
+        """The pinned aggregates and the unmapped ones."""
+        pinned = [pin.aggregate for pin in self.pins.values()]
+        if self.unmapped is None:
+            return pinned
+        return pinned + [entry.aggregate for entry in self.unmapped]
+
+    @property
+    def top(self) -> Frame:
+        """The frame of the innermost open transaction."""
+        return self.frames[-1]
+
+    def push(self, transaction: SessionTransaction) -> None:
+        """Open a frame."""
+        self.frames.append(Frame(transaction))
+        if self.unmapped is not None:
+            self.unmapped.begin_savepoint()
+
+    def pop(self) -> None:
+        """End the innermost savepoint: merge its frame if it was released, otherwise undo it."""
+        frame = self.frames.pop()
+        if self.is_committed:
+            self.top.absorb(frame)
+            if self.unmapped is not None:
+                self.unmapped.release_savepoint()
+        else:
+            self._undo(frame)
+            self.commits_begun = [n for n in self.commits_begun if n <= len(self.frames)]
+        self.is_committed = False
+
+    def pin(self, aggregate: AggregateRoot, *, mark: int) -> None:
+        """Keep an aggregate until the transaction ends. A rollback keeps ``mark`` events."""
+        state = instance_state(aggregate)
+        pin = self.pins.get(state)
+        if pin is None:
+            pin = self.pins[state] = Pin(aggregate)
+            claim_events(aggregate, functools.partial(_count_claimed, ref(self), ref(state)))
+        pin.left_with = None
+        self.unflushed.add(pin)
+        self.annotated.add(state)
+        self.frames[-1].marks.setdefault(state, mark)
+        if self.write_of(state) is None:
+            self.unwritten[state] = pin
+
+    def unpin(self, state: State) -> None:
+        """Stop tracking an aggregate. It keeps its events."""
+        self.pins.pop(state, None)
+        self.unwritten.pop(state, None)
+        for frame in self.frames:
+            frame.marks.pop(state, None)
+
+    def note_recorded(self, state: State, event_id: str) -> None:
+        """Tie an event that an aggregate has just collected to the innermost transaction."""
+        self.top.recorded.setdefault(state, set()).add(event_id)
+
+    def recorded_ids(self, state: State) -> set[str]:
+        """Return the ids that ``note_recorded`` was given for an aggregate."""
+        return {event_id for frame in self.frames for event_id in frame.recorded.get(state, ())}
+
+    def release(self, state: State) -> None:
+        """Store none of an aggregate's events, except for the recorded ones."""
+        if state in self.pins and (count := self._keep_recorded(state, 0)):
+            self.pins[state].left_with = count
+            self.unwritten.pop(state, None)
+        else:
+            self.unpin(state)
+
+    def leave(self, state: State, *, is_changed: bool) -> None:
+        """Record that an aggregate leaves the session with the events of its unflushed changes."""
+        pin = self.pins.get(state)
+        write = self.write_of(state)
+        if pin is None:
+            return
+        if write is None and not pin.committed_count:
+            self.release(state)
+        elif write is None or is_changed:
+            pin.left_with = self._keep_recorded(state, _saved_count(pin, write))
+        else:
+            pin.left_with = len(pin.aggregate.triggered_events)
+
+    def discard(self, state: State) -> None:
+        """Drop the events that an aggregate has collected since the last flush."""
+        pin, write = self.pins.get(state), self.write_of(state)
+        if pin is not None:
+            kept = self._keep_recorded(state, max(pin.flushed_count, _saved_count(pin, write)))
+            pin.aggregate.triggered_events.cut_back(kept)
+
+    def note_flush(self) -> None:
+        """Keep the events so far, even if a later change of their aggregate is discarded."""
+        for pin in self.unflushed:
+            pin.flushed_count = pin.event_count
+        self.unflushed.clear()
+
+    def note_handler_commit(self) -> None:
+        """Keep the events so far, even if their aggregates are refreshed or expunged later."""
+        for _, pin in self.pins_with_events():
+            pin.committed_count = pin.event_count
+
+    def update_status(self) -> None:
+        """Update the status that outlives the session."""
+        self.status.has_unstored = self.is_unstored
+
+    def note_write(self, state: State, write: Write) -> None:
+        """Record a versioned write of an aggregate's row."""
+        self.unwritten.pop(state, None)
+        if write.connection is not self.connection:
+            self.checked.discard(state)
+        self.frames[-1].note_write(state, write)
+        if (root := state.obj()) is not None and has_invariants(root):
+            self.top.to_check[state] = root
+
+    def write_of(self, state: State) -> Write | None:
+        """Return the last versioned write of an aggregate in this transaction."""
+        for frame in reversed(self.frames):
+            write = frame.writes.get(state)
+            if write is not None:
+                return write
+        return None
+
+    def has_inserted(self, state: State) -> bool:
+        """Return whether the aggregate was inserted in this transaction."""
+        return any(frame.has_inserted(state) for frame in self.frames[self.first_frame :])
+
+    def carried_from(self, given: AggregateRoot) -> int:
+        """Return how many events of an instance were already copied by ``merge``."""
+        state = instance_state(given)
+        counts = [frame.carried[state][1] for frame in self.frames if state in frame.carried]
+        # If it was expunged after a flush, the events up to then are stored through its own pin.
+        pin = self.pins.get(state)
+        return max(counts, default=0 if pin is None or pin.left_with is None else pin.left_with)
+
+    def pins_with_events(self) -> Iterator[tuple[State, Pin]]:
+        """Iterate over the aggregates whose events this transaction has to store."""
+        for state, pin in list(self.pins.items()):
+            is_saved = state.key is not None or self.write_of(state) is not None
+            if (is_saved or pin.left_with) and pin.event_count:
+                yield state, pin
+
+    def note_commit(self) -> None:
+        """Record a commit or release. The outermost commit clears the stored events."""
+        self.is_committed = True
+        if len(self.frames) == 1:
+            self._forget_stored_events()
+        elif self.commits_begun:
+            self.commits_begun.pop()
+
+    def begin_commit(self) -> None:
+        """Record the start of a commit or release while a savepoint is open."""
+        self.commits_begun.append(len(self.frames))
+
+    def resume_commit(self) -> bool:
+        """Return true, once, when the outermost commit has released the last savepoint."""
+        if len(self.frames) > 1 or not self.commits_begun:
+            return False
+        self.commits_begun.clear()
+        return True
+
+    def check_rules(self) -> None:
+        """Reject this and every later commit of the transaction if a rule is broken.
+
+        Raises:
+            BrokenRuleAggregateError: Aggregates have recorded broken rules. These are cleared, so
+                the caller can fix the aggregates and retry after a rollback.
+        """
+        noted = [rule for aggregate in self.aggregates for rule in pull_broken_rules(aggregate)]
+        if noted:
+            self.rule_error = BrokenRuleAggregateError([one.error() for one in noted])
+        if self.rule_error is not None:
+            raise self.rule_error
+
+    def check_new_rules(self) -> None:
+        """Like ``check_rules``, but without visiting every aggregate if no rule is broken."""
+        if self.rule_error is not None or any(root.broken_rules for root in self.find_annotated()):
+            self.check_rules()
+
+    def find_annotated(self) -> list[AggregateRoot]:
+        """Return the aggregates that have operations or broken rules, and the unmapped ones."""
+        found = {
+            state: aggregate
+            for state in self.annotated
+            if (aggregate := state.obj()) is not None
+            and (state in self.pins or state.session is self.top.transaction.session)
+            and (aggregate.broken_rules or aggregate.triggered_operations)
+        }
+        self.annotated = set(found)
+        return [*found.values(), *(entry.aggregate for entry in self.unmapped or ())]
+
+    def operations(self) -> Operations:
+        """Return the recorded operations, for ``reset_operations``."""
+        return [(root, list(root.triggered_operations)) for root in self.find_annotated()]
+
+    def reset_operations(self, operations: Operations) -> None:
+        """Replace the recorded operations of all aggregates."""
+        for aggregate in self.find_annotated():
+            forget_operations(aggregate)
+        for aggregate, codes in operations:
+            forget_operations(aggregate)  # it may have left the session
+            for code in codes:
+                aggregate.triggered_operations.add(code)
+            if ORM_STATE in vars(aggregate):
+                self.annotated.add(instance_state(aggregate))
+
+    def drop_events(self) -> None:
+        """Handle a rollback: loaded aggregates lose their events, and new ones keep them."""
+        if self.unmapped is not None:
+            self.unmapped.roll_back()
+        self._drop_recorded(self.top)
+        for state, pin in self.pins.items():
+            if not self.top.has_inserted(state):
+                pull_broken_rules(pin.aggregate)
+                _drop_first(pin.aggregate, pin.event_count)
+                forget_operations(pin.aggregate)
+
+    def _forget_stored_events(self) -> None:
+        if self.unmapped is not None:
+            self.unmapped.forget_stored_events()
+        for pin in self.pins.values():
+            _drop_first(pin.aggregate, len(pin.built))
+            forget_operations(pin.aggregate)
+        for given, count in self.top.carried.values():
+            _drop_first(given, count)
+
+    def _keep_recorded(self, state: State, count: int) -> int:
+        """Move the recorded events up behind the first ``count``; return the number of both."""
+        event_ids = self.recorded_ids(state)
+        if not event_ids:
+            return count
+        events = self.pins[state].aggregate.triggered_events
+        items = events.mark()
+        recorded, others = _split(items[count:], event_ids)
+        events.reset((*items[:count], *recorded, *others))
+        return count + len(recorded)
+
+    def _drop_recorded(self, frame: Frame) -> None:
+        """Remove a rolled-back frame's recorded events, even from new and expunged aggregates."""
+        for state, event_ids in frame.recorded.items():
+            pin = self.pins.get(state)
+            if pin is None:
+                continue
+            events = pin.aggregate.triggered_events
+            recorded, others = _split(events.mark(), event_ids)
+            events.reset(others)
+            if pin.left_with is not None:
+                pin.left_with -= len(recorded)
+                if pin.left_with <= 0:
+                    self.unpin(state)
+                    frame.marks.pop(state, None)
+
+    def _undo(self, frame: Frame) -> None:
+        if self.unmapped is not None:
+            self.unmapped.roll_back()
+        for undo in reversed(frame.undo):
+            undo()
+        self._drop_recorded(frame)
+        for state, mark in frame.marks.items():
+            # No key means new and never flushed, which happens when an outer savepoint ends this
+            # one.
+            if state.key is not None and not frame.has_inserted(state):
+                self.pins[state].aggregate.triggered_events.cut_back(mark)
+                self.pins[state].flushed_count = mark
+            if not any(state in below.marks for below in self.frames):
+                self.unpin(state)
+        for state in frame.writes:
+            self._undo_write(state)
+        for state, name in frame.reread:  # SQLAlchemy expires only the objects that were modified
+            if state.persistent and (parent := state.obj()) is not None:
+                Session.expire(frame.transaction.session, parent, [name])  # keeps its events
+
+    def _undo_write(self, state: State) -> None:
+        """After a rolled-back write, require a new one if the aggregate is still in the session."""
+        pin = self.pins.get(state)
+        if pin is None or self.write_of(state) is not None:
+            return
+        if pin.left_with is None:
+            self.unwritten[state] = pin
+        elif not pin.committed_count:
+            self.release(state)
+
+
+def _split(items: EventsMark, event_ids: set[str]) -> tuple[EventsMark, EventsMark]:
+    """Return the events with these ids, and all other items."""
+    matching: list[PendingItem] = []
+    others: list[PendingItem] = []
+    for item in items:
+        is_match = isinstance(item, DomainEvent) and item.event_id in event_ids
+        (matching if is_match else others).append(item)
+    return tuple(matching), tuple(others)
+
+
+def _saved_count(pin: Pin, write: Write | None) -> int:
+    """Return how many of an aggregate's events do not belong to its unflushed changes."""
+    return max(pin.committed_count, 0 if write is None else write.event_count)
+
+
+def _count_claimed(stack_ref: "ref[FrameStack]", state_ref: "ref[State]") -> int:
+    """Return how many events an open transaction will store for an aggregate it has written."""
+    stack, state = stack_ref(), state_ref()
+    if stack is None or state is None or stack.status.has_ended:
+        return 0
+    if stack.is_committed and len(stack.frames) == 1:
+        return 0
+    pin = stack.pins.get(state)
+    if pin is None or (stack.write_of(state) is None and not pin.left_with):
+        return 0
+    return pin.event_count
+
+
+def _drop_first(aggregate: AggregateRoot, count: int) -> None:
+    aggregate.triggered_events.drop_first(count)

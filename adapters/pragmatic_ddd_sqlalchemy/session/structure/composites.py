@@ -1,0 +1,42 @@
+"""Warns about a composite of an aggregate that is annotated as optional, but is never ``None``."""
+
+import re
+from typing import Any
+
+from sqlalchemy.orm import CompositeProperty, Mapper
+
+from pragmatic_ddd.domain.annotations import annotations_of
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+
+_MAPPED = re.compile(r"[\w.]*Mapped\[(.*)\]")
+_ARGUMENTS = re.compile(r"(?<!Optional)(?<!Union)\[[^\[\]]*\]")  # as in Range[int | None]
+_OPTIONAL = re.compile(r"\b(Optional|None)\b")
+
+
+def warn_of_optional_composites(mapper: Mapper[Any]) -> None:
+    """Warn about each composite of a configured mapper that loads NULL columns as an instance."""
+    for composite in mapper.iterate_properties:
+        is_own = isinstance(composite, CompositeProperty) and composite.parent is mapper
+        if is_own and _is_optional(mapper.class_, composite.key) and _is_never_none(composite):
+            fix = "pass composite() a function that returns None for them, in place of the class"
+            if hasattr(composite, "return_none_on"):  # SQLAlchemy 2.1
+                fix = (
+                    "pass composite() return_none_on=lambda *values: all(value is None for value "
+                    "in values)"
+                )
+            misuse.once("optional-composite").warn(
+                f"{mapper.class_.__qualname__}.{composite.key} is optional, but is never None, "
+                f"because NULL columns give an empty {composite.composite_class.__name__}: {fix}"
+            )
+
+
+def _is_optional(cls: type, name: str) -> bool:
+    annotations = [annotations_of(owner).get(name) for owner in cls.__mro__]
+    annotation = next((found for found in annotations if found is not None), "")
+    text = _MAPPED.sub(r"\1", str(annotation))  # it may be a string that cannot be evaluated
+    return _OPTIONAL.search(_ARGUMENTS.sub("", text)) is not None
+
+
+def _is_never_none(composite: CompositeProperty[Any]) -> bool:
+    is_class = isinstance(composite.composite_class, type)  # a function may return None
+    return is_class and not callable(getattr(composite, "return_none_on", None))

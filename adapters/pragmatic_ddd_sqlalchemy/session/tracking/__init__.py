@@ -1,0 +1,1 @@
+"""The session class of an outbox, and its tracking of aggregates."""
