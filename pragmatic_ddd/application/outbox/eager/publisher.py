@@ -262,7 +262,7 @@ class EagerOutboxPublisher:
             return True
         if not self._is_bulk_blocked:
             return self._drain_relay(self._bulk_left_at, deadline)
-        self._leave_to_relay(0)  # the lanes have ended, so only a new round can find the rest
+        self._wake_relay()  # the lanes have ended, so only a new round can find the rest
         return self._drain_relay(now, deadline)
 
     def _is_for_relay(self, count: int) -> bool:
@@ -280,7 +280,7 @@ class EagerOutboxPublisher:
         if token is None and self._is_for_relay(len(stored)):
             self._is_bulk_blocked = self._queue.leave_behind(stored)
             self._bulk_left_at = time.monotonic()
-            self._leave_to_relay(0)  # the metric would report an overload
+            self._wake_relay()  # not counted, because the metric would report an overload
             return
         is_bulk = len(stored) >= self._bulk_size
         if self._queue.put(stored, token=token, give_up_at=self._end_of_grace(), is_bulk=is_bulk):
@@ -296,8 +296,14 @@ class EagerOutboxPublisher:
 
     def _leave_to_relay(self, count: int) -> None:
         try:
-            if count:
-                self.metrics.left_to_relay(count)
+            self.metrics.left_to_relay(count)
+        except Exception:  # the relay polls, so nothing is lost
+            _logger.exception("eager publisher could not wake the relay")
+        else:
+            self._wake_relay()
+
+    def _wake_relay(self) -> None:
+        try:
             self.wake_relay()
         except Exception:  # the relay polls, so nothing is lost
             _logger.exception("eager publisher could not wake the relay")
@@ -369,6 +375,7 @@ class EagerOutboxPublisher:
             health=self.health,
             metrics=self.metrics,
             leave_to_relay=self._leave_to_relay,
+            wake_relay=self._wake_relay,
         )
 
     def _worker(self, queue: EagerQueue) -> "EagerWorker":
@@ -380,7 +387,7 @@ class EagerOutboxPublisher:
             retire=self._retire_worker,
             may_send=self._may_send,
             health=self.health,
-            leave_to_relay=self._leave_to_relay,
+            wake_relay=self._wake_relay,
         )
 
 
@@ -392,7 +399,7 @@ class EagerWorker:
         queue: The queue shared by all of the publisher's threads.
         delivery: Sends one lane.
         health: Decides whether sending is allowed, and whether a send is a probe.
-        leave_to_relay: Wakes the relay when the broker recovers or a lane ends. Never raises.
+        wake_relay: Called when the broker recovers or a lane ends. Never raises.
         send_timeout: The duration after which a send is overdue.
         replace: Starts a replacement worker and returns whether it did. If so, this worker exits
             after its current lane.
@@ -403,7 +410,7 @@ class EagerWorker:
     queue: EagerQueue
     delivery: LaneDelivery
     health: BrokerHealth
-    leave_to_relay: Callable[[int], None]
+    wake_relay: Callable[[], None]
     send_timeout: dt.timedelta
     replace: Callable[[], bool]
     retire: Callable[[], bool]
@@ -457,7 +464,7 @@ class EagerWorker:
             _logger.exception("failed to record metrics")
         self.queue.finish_marked(lane, outcome)
         if self.queue.take_unblocked():
-            self.leave_to_relay(0)
+            self.wake_relay()
 
     def _on_slow(self) -> float:
         """Record the confirmations so far and let other lanes proceed. Runs in the watchdog."""
@@ -478,7 +485,7 @@ class EagerWorker:
 
     def _end_probe(self, outcome: BatchResults) -> None:
         if outcome.sent:
-            self.leave_to_relay(0)  # wake the relay, which may be sleeping until the next probe
+            self.wake_relay()  # it may be sleeping until the next probe
         elif len(outcome.untried) == len(outcome):
             self.health.give_back_probe()
 
@@ -494,8 +501,8 @@ class Coordinator:
         config: Provides the lease and the batch size for claims.
         health: Suspends claiming while the broker is unavailable.
         metrics: Counts results and errors.
-        leave_to_relay: Wakes the relay. Called with the number of abandoned messages, which is
-            zero if there is only a retry to schedule. Never raises.
+        leave_to_relay: Counts abandoned messages, and wakes the relay. Never raises.
+        wake_relay: Called when a retry is scheduled, or a lane ends. Never raises.
     """
 
     queue: EagerQueue
@@ -505,6 +512,7 @@ class Coordinator:
     health: BrokerHealth
     metrics: IEventMetrics
     leave_to_relay: Callable[[int], None]
+    wake_relay: Callable[[], None]
     _unwritten: BatchResults = attrs.field(factory=BatchResults, init=False)
     _finished: list[FinishedLane] = attrs.field(factory=list, init=False)
     _reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
@@ -524,7 +532,7 @@ class Coordinator:
                 self._record(finished or [])
                 self._claim()
                 if self.queue.take_unblocked():
-                    self.leave_to_relay(0)
+                    self.wake_relay()
                 errors = 0
             except BaseException as error:  # noqa: BLE001  # the thread's outermost frame
                 errors += 1
@@ -545,8 +553,10 @@ class Coordinator:
         self._unwritten.write(self.store, self.metrics, PublishPath.EAGER)
         recorded, self._finished = self._finished, []
         untried = sum(len(one.outcome.untried) for one in recorded)
-        if untried or any(one.outcome.failed for one in recorded):
+        if untried:
             self.leave_to_relay(untried)
+        elif any(lane.outcome.failed for lane in recorded):
+            self.wake_relay()
         self._release([stored for one in recorded for stored in self.queue.advance(one)])
 
     def _resolve_doubts(self) -> None:
