@@ -7,9 +7,9 @@ import attrs
 
 from pragmatic_ddd.application.arguments import check_class, check_type, of_type
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.aggregate import WORK_UNIT_STATE
 from pragmatic_ddd.domain.entity import id_of, lookup_key
 from pragmatic_ddd.domain.invariants import check_invariants
+from pragmatic_ddd.domain.pending import WORK_UNIT_STATE
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_local.transactions import InMemoryTransaction, InMemoryTransactionOperations
 

@@ -12,9 +12,10 @@ import attrs
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.log_fields import Fields, log_fields, message_fields
-from pragmatic_ddd.domain.aggregate import AggregateRoot, PendingItem
+from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.scheduling import Cancellation, Completion, ScheduledEvent
+from pragmatic_ddd.domain.triggered_events import PendingItem
 from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID, is_valid_header
 
 __all__ = ["MessageContext", "inherited_headers"]

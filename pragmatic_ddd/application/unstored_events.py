@@ -4,9 +4,10 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.domain.aggregate import AggregateRoot, TriggeredEvents
+from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.scheduling import ScheduledEvent, TimerRequest
+from pragmatic_ddd.domain.triggered_events import TriggeredEvents
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange
 

@@ -2,7 +2,8 @@
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._orm import session_of
-from pragmatic_ddd.domain.aggregate import AggregateRoot, pending_state, untracked_observer
+from pragmatic_ddd.domain.aggregate import AggregateRoot
+from pragmatic_ddd.domain.pending import pending_state, untracked_observer
 
 _misuse = MisuseLog(__name__)
 

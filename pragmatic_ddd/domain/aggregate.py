@@ -1,21 +1,14 @@
-"""Aggregate roots and the events, operations and broken rules that they collect.
+"""The aggregate root: the entity whose business methods raise events."""
 
-The module-level functions give units of work, sessions and repositories access to this pending
-state. Business code does not need them.
-"""
-
-import copy
 import datetime as dt
-import functools
-import inspect
-from collections.abc import Callable
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
-import attrs
-
 from pragmatic_ddd._orm import ORM_STATE, is_in_session
-from pragmatic_ddd.domain.annotations import annotations_of
+from pragmatic_ddd.domain.aggregate_subclasses import (
+    _check_name_attribute,
+    _intercept_hook,
+    _separate_pydantic_copies,
+)
 from pragmatic_ddd.domain.broken_rules import BrokenRule, MessageCode
 from pragmatic_ddd.domain.callables import check_synchronous, synchronous_result
 from pragmatic_ddd.domain.entity import Entity, id_of, is_identified_by
@@ -32,152 +25,23 @@ from pragmatic_ddd.domain.operations import (
     checked_operation,
     checked_registry,
 )
-from pragmatic_ddd.domain.scheduling import (
-    NEEDS_TIMER_TABLE,
-    Cancellation,
-    Completion,
-    ScheduledEvent,
-    TimerRequest,
+from pragmatic_ddd.domain.pending import (
+    _CLAIMED_EVENTS,
+    _OBSERVER,
+    _PENDING,
+    _find_pending,
+    _for_copy,
+    _Pending,
+    _pending_of,
+    add_pending,
+    note_untracked,
 )
+from pragmatic_ddd.domain.scheduling import (
+    Cancellation,
+    ScheduledEvent,
+)
+from pragmatic_ddd.domain.triggered_events import EventFactory, TriggeredEvents
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError, VersionMismatchError
-
-# Keys in an aggregate's __dict__. Encoders such as FastAPI's skip those that start with "_sa".
-_PENDING = "_sa_pragmatic_ddd"
-_OBSERVER = "_sa_pragmatic_ddd_observer"  # separate, so loading an aggregate allocates nothing
-_CLAIM = "_sa_pragmatic_ddd_claim"
-_CLAIMED_EVENTS = "_sa_pragmatic_ddd_claimed"
-# The keys in an aggregate that an earlier release has pickled.
-_PICKLED = ("_triggered_events", "_triggered_operations", "_broken_rules", "_collection_observer")
-WORK_UNIT_STATE = frozenset({_PENDING, _OBSERVER, _CLAIM, _CLAIMED_EVENTS, *_PICKLED})
-
-EventFactory = Callable[[], DomainEvent]
-PendingItem = DomainEvent | EventFactory | TimerRequest
-EventsMark = tuple[PendingItem, ...]
-
-# Called when an aggregate that no session tracks is about to collect. A unit of work sets it.
-untracked_observer: "ContextVar[CollectionObserver | None]" = ContextVar("untracked", default=None)
-
-
-@attrs.define(eq=False)
-class TriggeredEvents:
-    """An aggregate's pending events, in the order they were raised.
-
-    A deferred event is held as a factory and built once, when the events are drained, because it
-    needs a value that does not exist earlier, such as a database-generated id.
-
-    Changes to timers are held in the same sequence, and count toward its length.
-    """
-
-    _items: list[PendingItem] = attrs.field(factory=list, init=False)
-
-    def __len__(self) -> int:
-        return len(self._items)
-
-    def __copy__(self) -> "TriggeredEvents":
-        copied = TriggeredEvents()
-        copied.reset(self.mark())
-        return copied
-
-    def add(self, event: PendingItem) -> None:
-        """Append an event, or a change to a timer."""
-        self._items.append(event)
-
-    def add_later(self, factory: EventFactory) -> None:
-        """Append an event that is built when the events are drained."""
-        self._items.append(factory)
-
-    def snapshot(self) -> tuple[DomainEvent, ...]:
-        """Return the pending events, excluding deferred ones, without removing them."""
-        return tuple(item for item in self._items if isinstance(item, DomainEvent))
-
-    def scheduled(self) -> dict[str, ScheduledEvent]:
-        """Return the timers that the next commit sets, by name. Stored ones are not included."""
-        found: dict[str, ScheduledEvent] = {}
-        for item in self._items:
-            if isinstance(item, ScheduledEvent):
-                found[item.name] = item
-            elif isinstance(item, Cancellation):
-                found.pop(item.name, None)
-            elif isinstance(item, Completion):
-                found.clear()
-        return found
-
-    def cancelled(self) -> set[str]:
-        """Return the names of the timers that the next commit cancels by name."""
-        names = {item.name for item in self._items if isinstance(item, Cancellation)}
-        return names - self.scheduled().keys()
-
-    def drain(self) -> list[DomainEvent]:
-        """Remove and return all events; deferred ones are built now.
-
-        Raises:
-            Exception: Any exception from a factory. No event is removed in that case.
-            UnitOfWorkError: A change to a timer is pending, which the caller could not store.
-        """
-        drained = []
-        for item in self._items:
-            if isinstance(item, TimerRequest):
-                raise UnitOfWorkError(NEEDS_TIMER_TABLE)
-            drained.append(item if isinstance(item, DomainEvent) else item())
-        self._items.clear()
-        return drained
-
-    def remove(self, event_type: type[DomainEvent]) -> int:
-        """Remove non-deferred events of a class and its subclasses, and return their number."""
-        before = len(self._items)
-        self._items = [item for item in self._items if not isinstance(item, event_type)]
-        return before - len(self._items)
-
-    def mark(self) -> EventsMark:
-        """Return a checkpoint to pass to ``reset`` if the storing transaction fails."""
-        return tuple(self._items)
-
-    def reset(self, mark: EventsMark) -> None:
-        """Restore a checkpoint, so the events of a rolled-back transaction are pending again."""
-        self._items = list(mark)
-
-    def drop_first(self, count: int) -> None:
-        """Remove the first ``count`` events after they have been stored."""
-        del self._items[:count]
-
-    def cut_back(self, count: int) -> None:
-        """Keep the first ``count`` events and discard the rest."""
-        del self._items[count:]
-
-    def _has_completion(self) -> bool:
-        """Search only back to the latest timer, which an earlier completion would have rejected."""
-        for item in reversed(self._items):
-            if isinstance(item, Completion | ScheduledEvent):
-                return isinstance(item, Completion)
-        return False
-
-
-@attrs.define(eq=False)
-class _Pending:
-    """What an aggregate has collected in a unit of work.
-
-    Attributes:
-        versions: For an unmapped aggregate, its versions at its first and last pending event.
-        is_untracked: Whether no session or unit of work has seen it since it last collected.
-        around_hook: If set, it is called instead of the data-sync hook, and must call that.
-    """
-
-    default_observer: ClassVar["CollectionObserver | None"] = None
-    loaded_version_reader: ClassVar["Callable[[AggregateRoot], object] | None"] = None
-
-    events: TriggeredEvents
-    operations: TriggeredOperations | None = None
-    broken_rules: tuple[BrokenRule, ...] = ()
-    versions: tuple[int, int] = (0, 0)
-    is_untracked: bool = False
-    around_hook: Callable[[Callable[[], None]], None] | None = None
-
-    def __getstate__(self) -> dict[str, object]:
-        return attrs.asdict(self, recurse=False)
-
-    def __setstate__(self, state: dict[str, object]) -> None:
-        for field in attrs.fields(_Pending):  # an earlier release has pickled fewer fields
-            setattr(self, field.name, state.get(field.name, field.default))
 
 
 class AggregateRoot(Entity):
@@ -240,7 +104,7 @@ class AggregateRoot(Entity):
             cls.operation_registry = checked_registry(operations, cls.__qualname__)
         check_synchronous(f"{cls.__qualname__}.trigger_data_sync_hook", cls.trigger_data_sync_hook)
         warn_of_hidden_members(cls, AggregateRoot)
-        _intercept_hook(cls)
+        _intercept_hook(cls, AggregateRoot)
         if is_pydantic_model(cls):
             _separate_pydantic_copies(cls)
         super().__init_subclass__(init=init)
@@ -516,195 +380,7 @@ class AggregateRoot(Entity):
             )
 
 
-CollectionObserver = Callable[[AggregateRoot], None]
-
-
-def _check_name_attribute(cls: type[AggregateRoot]) -> None:
-    name = inspect.getattr_static(cls, "aggregate_name")
-    # Any string is accepted, because only the outbox and broadcasts restrict the characters.
-    if not (name is None or isinstance(name, str) or hasattr(name, "__get__")):
-        raise TypeError(
-            f'{cls.__qualname__}.aggregate_name must be a string such as "shop.order", got {name!r}'
-        )
-    if not is_pydantic_model(cls):
-        return
-    if "ClassVar" not in str(annotations_of(cls).get("aggregate_name", ClassVar)):
-        raise TypeError(
-            f"{cls.__qualname__}.aggregate_name would become a column: annotate it as ClassVar[str]"
-        )
-
-
-def _intercept_hook(cls: Any) -> None:  # noqa: ANN401  # a subclass of AggregateRoot
-    """Route the data-sync hook through ``around_hook``.
-
-    Rules must be checked between the hook and the write, and a custom repository does both.
-    """
-    name = "trigger_data_sync_hook"
-    owner = next(base for base in cls.__mro__ if name in vars(base))
-    is_own = owner is cls
-    if not is_own and issubclass(owner, AggregateRoot):
-        return
-    method = vars(owner)[name]
-    if not inspect.isfunction(method):
-        return
-
-    @functools.wraps(method)
-    def hook(self: AggregateRoot, *args: object, **kwargs: object) -> object:
-        bound = method.__get__(self) if is_own else getattr(super(cls, self), name)
-        pending = self.__dict__.get(_PENDING)
-        if pending is None or (around := pending.around_hook) is None:
-            return bound(*args, **kwargs)
-        pending.around_hook = None  # the hook may call that of its base class
-        try:
-            return around(lambda: bound(*args, **kwargs))
-        finally:
-            pending.around_hook = around
-
-    type.__setattr__(cls, name, hook)
-
-
-def _separate_pydantic_copies(cls: Any) -> None:  # noqa: ANN401  # a pydantic model class
-    """Give the copies of a model their own pending state. pydantic overrides ``__getstate__``."""
-    get_state, get_copy = cls.__getstate__, cls.__copy__
-
-    def get_separate_state(self: object) -> object:
-        state = get_state(self)
-        if isinstance(state, dict) and "__dict__" in state:
-            return state | {"__dict__": _for_copy(state["__dict__"])}
-        return state
-
-    def get_separate_copy(self: object) -> object:
-        copied = get_copy(self)
-        object.__setattr__(copied, "__dict__", _for_copy(vars(copied)))
-        return copied
-
-    type.__setattr__(cls, "__getstate__", get_separate_state)
-    type.__setattr__(cls, "__copy__", get_separate_copy)
-
-
-def _for_copy(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the attributes for a copy, which has its own pending state and is in no session."""
-    fields = dict(fields)
-    pending = _find_pending(fields)
-    fields.pop(_OBSERVER, None)
-    fields.pop(_PENDING, None)
-    fields.pop(_CLAIMED_EVENTS, None)
-    claim = fields.pop(_CLAIM, None)
-    if pending is None:
-        return fields
-    own = _Pending(copy.copy(pending.events), copy.copy(pending.operations), pending.broken_rules)
-    own.versions = pending.versions
-    if count := 0 if claim is None else claim():
-        claimed = own.events.mark()[:count]
-        fields[_CLAIMED_EVENTS] = tuple(one for one in claimed if not is_deferred(one))
-        own.events.drop_first(count)
-        if not own.events:
-            own.operations = None
-    if own.events or own.operations or own.broken_rules:
-        fields[_PENDING] = own
-    return fields
-
-
-def _find_pending(fields: dict[str, Any]) -> _Pending | None:
-    """Return the pending state in an aggregate's ``__dict__`` without creating an empty one."""
-    pending: _Pending | None = fields.get(_PENDING)
-    if pending is None and not fields.keys().isdisjoint(_PICKLED):
-        events, operations, broken_rules, _ = (fields.pop(name, None) for name in _PICKLED)
-        pending = fields[_PENDING] = _Pending(
-            events or TriggeredEvents(), operations, tuple(broken_rules or ())
-        )
-    return pending
-
-
-def _pending_of(aggregate: AggregateRoot) -> _Pending:
-    """Return the pending state. It is created lazily, because an ORM does not call ``__init__``."""
-    fields = aggregate.__dict__
-    pending = fields.get(_PENDING) or _find_pending(fields)
-    if pending is None:
-        pending = fields[_PENDING] = _Pending(TriggeredEvents())
-    return pending
-
-
-def pending_state(aggregate: AggregateRoot) -> _Pending:
-    """Return the aggregate's events and broken rules in an object that can outlive it."""
-    return _pending_of(aggregate)
-
-
-def add_pending(aggregate: AggregateRoot, item: PendingItem) -> None:
-    """Append a checked item to the aggregate's pending events."""
-    aggregate._before_collecting()  # noqa: SLF001
-    aggregate.triggered_events.add(item)
-
-
-def is_deferred(item: PendingItem) -> bool:
-    """Return whether an item has a factory, which is bound to the instance that raised it."""
-    if isinstance(item, ScheduledEvent):
-        return item.is_deferred
-    return not isinstance(item, DomainEvent | TimerRequest)
-
-
-def has_collected(aggregate: AggregateRoot) -> bool:
-    """Return whether the aggregate has pending events, operations or broken rules."""
-    held = _find_pending(aggregate.__dict__)
-    return held is not None and bool(held.events or held.operations or held.broken_rules)
-
-
-def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | None) -> None:
-    """Call ``observer`` before the aggregate records an event, operation or broken rule.
-
-    A session uses this to keep the aggregate alive and to note its event count, so that rolling
-    back a savepoint discards the events raised inside it. ``None`` removes the observer.
-    """
-    aggregate.__dict__[_OBSERVER] = observer
-
-
-def note_untracked(aggregate: AggregateRoot) -> None:
-    """Report an aggregate that collects outside any session to the running unit of work."""
-    if (observer := untracked_observer.get()) is not None:
-        _pending_of(aggregate).is_untracked = True
-        observer(aggregate)
-
-
-def note_tracked(aggregate: AggregateRoot) -> None:
-    """Record that a session or a unit of work decides what happens to the pending events."""
-    _pending_of(aggregate).is_untracked = False
-
-
-def observe_by_default(observer: CollectionObserver) -> None:
-    """Use ``observer`` for aggregates in an ORM session that ``observe_collection`` omitted."""
-    _Pending.default_observer = observer
-
-
-def read_loaded_versions_with(reader: Callable[[AggregateRoot], object]) -> None:
-    """Let ``expect_version`` ask the ORM, because each flush advances a mapped ``version``."""
-    _Pending.loaded_version_reader = reader
-
-
 def version_mismatch(aggregate: AggregateRoot, *, expected: int, actual: int) -> Exception:
     """Return the error for a change that is based on another version."""
     name = aggregate.aggregate_name or type(aggregate).__name__
     return VersionMismatchError(name, id_of(aggregate), expected, actual)
-
-
-def claim_events(aggregate: AggregateRoot, count: Callable[[], int]) -> None:
-    """Keep the first ``count()`` pending events out of copies: a transaction stores them."""
-    aggregate.__dict__[_CLAIM] = count
-
-
-def claimed_events(copied: AggregateRoot) -> EventsMark:
-    """Return the events that a copy has left to the transaction of its original."""
-    events: EventsMark = copied.__dict__.get(_CLAIMED_EVENTS, ())
-    return events
-
-
-def pull_broken_rules(aggregate: AggregateRoot) -> tuple[BrokenRule, ...]:
-    """Remove and return the broken rules. The caller is responsible for reporting them."""
-    if broken_rules := aggregate.broken_rules:
-        _pending_of(aggregate).broken_rules = ()
-    return broken_rules
-
-
-def forget_operations(aggregate: AggregateRoot) -> None:
-    """Discard the recorded operations after their change was stored or rolled back."""
-    if pending := _find_pending(aggregate.__dict__):
-        pending.operations = None

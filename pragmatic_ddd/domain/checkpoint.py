@@ -17,9 +17,10 @@ from collections.abc import Collection
 from typing import Any
 
 from pragmatic_ddd._orm import STATE_PREFIX, MappedObject, has_row, is_mapped, orm_state
-from pragmatic_ddd.domain.aggregate import AggregateRoot, pending_state
+from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.entity import Entity, is_entity_class
 from pragmatic_ddd.domain.model import has_attrs_fields, is_pydantic_model
+from pragmatic_ddd.domain.pending import pending_state
 from pragmatic_ddd.domain.transient import transient_names
 
 # Any, throughout this module: the objects are the application's.

@@ -9,9 +9,10 @@ from typing import Any, Literal, Self, TypeVar
 import attrs
 
 from pragmatic_ddd._orm import assign_column_defaults, is_mapped, key_columns
-from pragmatic_ddd.domain.aggregate import AggregateRoot, add_pending
+from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import check_synchronous, takes_arguments
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH
+from pragmatic_ddd.domain.pending import add_pending
 from pragmatic_ddd.domain.scheduling import Completion
 from pragmatic_ddd.domain.typed_ids import IdClass, column_id_class, id_class_of, id_text, is_id
 from pragmatic_ddd.errors import SagaCorrelationError

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only
 
-from pragmatic_ddd.domain.aggregate import pull_broken_rules
+from pragmatic_ddd.domain.pending import pull_broken_rules
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_app.handlers.stages import values_of

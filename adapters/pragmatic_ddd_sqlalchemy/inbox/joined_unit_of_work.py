@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import SessionTransaction, attributes
 
-from pragmatic_ddd.domain.aggregate import forget_operations
+from pragmatic_ddd.domain.pending import forget_operations
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, is_retryable_conflict, translated
 from pragmatic_ddd_sqlalchemy.session.consistency.invariants import check_savepoint

@@ -3,7 +3,7 @@ import threading
 
 import pytest
 
-from pragmatic_ddd.domain.aggregate import observe_collection
+from pragmatic_ddd.domain.pending import observe_collection
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_local import (
     InMemoryOutboxStore,

@@ -21,7 +21,7 @@ from sqlalchemy.orm import Mapped, mapped_column
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import TriggeredEvents
-from pragmatic_ddd.domain.aggregate import has_collected
+from pragmatic_ddd.domain.pending import has_collected
 from pragmatic_ddd_local import InMemoryRepository, InMemoryTransactionOperations
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import (

@@ -12,7 +12,7 @@ from pragmatic_ddd.application.command_executor import CommandExecutor
 from pragmatic_ddd.application.outbox import EventEncoding, OutboxUnitOfWork
 from pragmatic_ddd.application.unit_of_work import UnitOfWork
 from pragmatic_ddd.domain import EntityRule, MessageCode, RuleItem, TrackedList
-from pragmatic_ddd.domain.aggregate import pending_state
+from pragmatic_ddd.domain.pending import pending_state
 from pragmatic_ddd.errors import BrokenRuleAggregateError
 from pragmatic_ddd_local import InMemoryOutboxStore, InMemoryRepository
 

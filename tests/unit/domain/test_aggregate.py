@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, MessageCode, TriggeredEvents
-from pragmatic_ddd.domain.aggregate import observe_collection
+from pragmatic_ddd.domain.pending import observe_collection
 from pragmatic_ddd.errors import ForeignEventError, VersionMismatchError
 
 

@@ -10,7 +10,7 @@ from pragmatic_ddd.domain import (
     OperationRegistry,
     TriggeredOperations,
 )
-from pragmatic_ddd.domain.aggregate import observe_collection
+from pragmatic_ddd.domain.pending import observe_collection
 from pragmatic_ddd.errors import OperationError
 
 

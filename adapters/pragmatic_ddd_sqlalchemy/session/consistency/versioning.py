@@ -21,8 +21,9 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.domain import AggregateRoot, Saga
-from pragmatic_ddd.domain.aggregate import read_loaded_versions_with, version_mismatch
+from pragmatic_ddd.domain.aggregate import version_mismatch
 from pragmatic_ddd.domain.invariants import has_invariants
+from pragmatic_ddd.domain.pending import read_loaded_versions_with
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.session.consistency.rereading import forget_queries

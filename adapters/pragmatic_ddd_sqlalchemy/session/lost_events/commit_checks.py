@@ -33,7 +33,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.aggregate import has_collected, observe_by_default
+from pragmatic_ddd.domain.pending import has_collected, observe_by_default
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend, transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import database_of, is_autocommit

@@ -25,7 +25,7 @@ from pragmatic_ddd.application.unstored_events import (
     warn_unstored,
 )
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.aggregate import pending_state
+from pragmatic_ddd.domain.pending import pending_state
 from pragmatic_ddd.ports import OutboxMessage, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import HANDLES_EVENTS

@@ -22,15 +22,10 @@ from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd._orm import ORM_STATE
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, TriggeredEvents
-from pragmatic_ddd.domain.aggregate import (
-    EventsMark,
-    PendingItem,
-    claim_events,
-    forget_operations,
-    pull_broken_rules,
-)
 from pragmatic_ddd.domain.invariants import has_invariants
+from pragmatic_ddd.domain.pending import claim_events, forget_operations, pull_broken_rules
 from pragmatic_ddd.domain.scheduling import TimerRequest
+from pragmatic_ddd.domain.triggered_events import EventsMark, PendingItem
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError, UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange

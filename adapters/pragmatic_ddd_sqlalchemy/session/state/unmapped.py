@@ -11,15 +11,15 @@ from typing import Any, TypeVar
 import attrs
 
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
-from pragmatic_ddd.domain.aggregate import (
+from pragmatic_ddd.domain.checkpoint import Checkpoint
+from pragmatic_ddd.domain.entity import id_of, is_identified_by
+from pragmatic_ddd.domain.invariants import has_invariants
+from pragmatic_ddd.domain.pending import (
     forget_operations,
     note_tracked,
     observe_collection,
     pending_state,
 )
-from pragmatic_ddd.domain.checkpoint import Checkpoint
-from pragmatic_ddd.domain.entity import id_of, is_identified_by
-from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd.domain.scheduling import TimerRequest
 from pragmatic_ddd.domain.typed_ids import id_spellings, id_text
 from pragmatic_ddd.errors import ConcurrencyError, ForeignEventError, UnitOfWorkError

@@ -17,18 +17,17 @@ from sqlalchemy.orm.interfaces import ORMOption
 from pragmatic_ddd._orm import ORM_STATE
 from pragmatic_ddd.application.untracked_aggregates import UntrackedAggregates
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Saga
-from pragmatic_ddd.domain.aggregate import (
-    PendingItem,
+from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd.domain.invariants import check_declarations, invariants_of
+from pragmatic_ddd.domain.pending import (
     add_pending,
     claimed_events,
     has_collected,
-    is_deferred,
     note_tracked,
     note_untracked,
     observe_collection,
 )
-from pragmatic_ddd.domain.entity import id_of
-from pragmatic_ddd.domain.invariants import check_declarations, invariants_of
+from pragmatic_ddd.domain.triggered_events import PendingItem, is_deferred
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange
