@@ -168,15 +168,15 @@ def _refusal_as_outage() -> Iterator[None]:
 @contextlib.contextmanager
 def adopting_transaction(session: Session) -> Iterator[None]:
     """Make a task's first ``begin()`` return the transaction that middleware has already begun."""
-    unclaimed = session.get_transaction()
+    adoptable = session.get_transaction()
     begin_new = session.begin
 
     def begin(nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002  # Session.begin's signature
-        nonlocal unclaimed
+        nonlocal adoptable
         current = session.get_transaction()
-        if nested or current is None or current is not unclaimed:
+        if nested or current is None or current is not adoptable:
             return begin_new(nested=nested)
-        unclaimed = None
+        adoptable = None
         return current
 
     vars(session)["begin"] = begin

@@ -3,11 +3,10 @@
 import datetime as dt
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
-from pragmatic_ddd._orm import ORM_STATE, is_in_session
 from pragmatic_ddd.domain.aggregate_subclasses import (
-    _check_name_attribute,
-    _intercept_hook,
-    _separate_pydantic_copies,
+    check_name_attribute,
+    intercept_data_sync_hook,
+    separate_pydantic_copies,
 )
 from pragmatic_ddd.domain.broken_rules import BrokenRule, MessageCode
 from pragmatic_ddd.domain.callables import check_synchronous, synchronous_result
@@ -26,21 +25,20 @@ from pragmatic_ddd.domain.operations import (
     checked_registry,
 )
 from pragmatic_ddd.domain.pending import (
-    _CLAIMED_EVENTS,
-    _OBSERVER,
-    _PENDING,
-    _find_pending,
-    _for_copy,
-    _Pending,
-    _pending_of,
+    PendingState,
     add_pending,
-    note_untracked,
+    before_collecting,
+    discard_pending,
+    fields_for_copy,
+    find_pending,
+    loaded_version,
+    pending_state,
 )
 from pragmatic_ddd.domain.scheduling import (
     Cancellation,
     ScheduledEvent,
 )
-from pragmatic_ddd.domain.triggered_events import EventFactory, TriggeredEvents
+from pragmatic_ddd.domain.triggered_events import EventFactory, TriggeredEvents, has_completion
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError, VersionMismatchError
 
 
@@ -97,28 +95,17 @@ class AggregateRoot(Entity):
         if name is not None:
             cls.aggregate_name = checked_name(name, cls.__qualname__)
         else:
-            _check_name_attribute(cls)
+            check_name_attribute(cls)
         if operations is None:
             operations = vars(cls).get("operation_registry")
         if operations is not None:
             cls.operation_registry = checked_registry(operations, cls.__qualname__)
         check_synchronous(f"{cls.__qualname__}.trigger_data_sync_hook", cls.trigger_data_sync_hook)
         warn_of_hidden_members(cls, AggregateRoot)
-        _intercept_hook(cls, AggregateRoot)
+        intercept_data_sync_hook(cls, AggregateRoot)
         if is_pydantic_model(cls):
-            _separate_pydantic_copies(cls)
+            separate_pydantic_copies(cls)
         super().__init_subclass__(init=init)
-
-    def __getstate__(self) -> Any:  # noqa: ANN401  # a dict, or a pair if a subclass has slots
-        """Give a copy its own pending state, without the events that a session has flushed."""
-        state: Any = super().__getstate__() or {}
-        match state:
-            case dict():
-                return _for_copy(state)
-            case (dict() as fields, dict() as slots):
-                return _for_copy(fields), slots
-            case _:  # a mixin's own format
-                return state
 
     @property
     def is_new(self) -> bool:
@@ -151,8 +138,7 @@ class AggregateRoot(Entity):
         """
         if isinstance(version, bool) or not isinstance(cast("object", version), int):
             raise TypeError(f"the expected version must be an int, got {version!r}")
-        read = _Pending.loaded_version_reader if ORM_STATE in self.__dict__ else None
-        loaded = getattr(self, "version", None) if read is None else read(self)
+        loaded = loaded_version(self)
         if not isinstance(loaded, int):
             raise TypeError(
                 f"expect_version() needs an integer version, but {type(self).__name__} has "
@@ -175,7 +161,7 @@ class AggregateRoot(Entity):
         If there are any, units of work and SQLAlchemy sessions with the outbox attached reject the
         commit.
         """
-        pending = _find_pending(self.__dict__)
+        pending = find_pending(self.__dict__)
         return () if pending is None else pending.broken_rules
 
     def add_broken_rule(self, message: MessageCode, **parameters: object) -> None:
@@ -185,13 +171,13 @@ class AggregateRoot(Entity):
             TypeError: ``message`` is not a ``MessageCode``, or the parameters do not match it.
         """
         broken = BrokenRule(message, parameters)
-        self._before_collecting()
-        _pending_of(self).broken_rules += (broken,)
+        before_collecting(self)
+        pending_state(self).broken_rules += (broken,)
 
     @property
     def triggered_operations(self) -> TriggeredOperations:
         """The operations recorded since the aggregate was stored or its events were discarded."""
-        pending = _pending_of(self)
+        pending = pending_state(self)
         if pending.operations is None:
             pending.operations = TriggeredOperations()
         return pending.operations
@@ -204,13 +190,13 @@ class AggregateRoot(Entity):
             TypeError: The argument is neither an ``EntityOperation`` nor a valid code.
         """
         code = self._checked_operation(operation)
-        self._before_collecting()
+        before_collecting(self)
         self.triggered_operations.add(code)
 
     @property
     def triggered_events(self) -> TriggeredEvents:
         """The events that have been raised but not yet stored or discarded."""
-        return _pending_of(self).events
+        return pending_state(self).events
 
     def collect_event(
         self, event: DomainEvent, *, operation: EntityOperation | str | None = None
@@ -230,11 +216,11 @@ class AggregateRoot(Entity):
             TypeError: ``event`` is not a ``DomainEvent``, or the aggregate's class has no name.
         """
         self._check(event)
-        pending = self.__dict__.get(_PENDING) or _pending_of(self)
+        pending = pending_state(self)
         recorded = None if pending.operations is None else pending.operations.last
         if operation is not None or recorded is not None or self.operation_registry is not None:
             event = self._caused(event, operation, recorded)
-        self._before_collecting()
+        before_collecting(self)
         pending.events.add(snapshot_of(event))
 
     def collect_event_later(
@@ -280,7 +266,7 @@ class AggregateRoot(Entity):
             UnitOfWorkError: The aggregate is a saga that has just completed.
             ValueError: ``at`` has no time zone, or the name or the time is out of range.
         """
-        if self.triggered_events._has_completion():  # noqa: SLF001  # of this module
+        if has_completion(self.triggered_events):
             raise UnitOfWorkError(f"timer {name!r} would never fire: the saga has completed")
         checked: DomainEvent | EventFactory
         if callable(event) and not isinstance(event, DomainEvent | type):
@@ -311,33 +297,26 @@ class AggregateRoot(Entity):
 
         Custom persistence code calls this after storing the aggregate. Unstored events are lost.
         """
-        self.__dict__.pop(_CLAIMED_EVENTS, None)
-        if pending := _find_pending(self.__dict__):
-            pending.events.cut_back(0)
-            pending.operations, pending.broken_rules = None, ()
+        discard_pending(self)
+
+    def __getstate__(self) -> Any:  # noqa: ANN401  # a dict, or a pair if a subclass has slots
+        """Give a copy its own pending state, without the events that a session has flushed."""
+        state: Any = super().__getstate__() or {}
+        match state:
+            case dict():
+                return fields_for_copy(state)
+            case (dict() as fields, dict() as slots):
+                return fields_for_copy(fields), slots
+            case _:  # a mixin's own format
+                return state
 
     def __repr__(self) -> str:
         return f"{Entity.__repr__(self)[:-1]}, version={getattr(self, 'version', None)!r})"
 
-    def _before_collecting(self) -> None:
-        fields = self.__dict__
-        if _OBSERVER in fields:
-            observer = fields[_OBSERVER]
-        else:
-            observer = _Pending.default_observer if is_in_session(self) else None
-        if ORM_STATE not in fields:
-            pending = _pending_of(self)
-            version = self.old_version
-            pending.versions = (pending.versions[0] if pending.events else version, version)
-        if observer is None:
-            note_untracked(self)
-        else:
-            observer(self)
-
     def _checked_factory(
         self, factory: EventFactory, operation: EntityOperation | str | None
     ) -> EventFactory:
-        operations = _pending_of(self).operations
+        operations = pending_state(self).operations
         recorded = None if operations is None else operations.last
 
         def build() -> DomainEvent:
@@ -384,3 +363,10 @@ def version_mismatch(aggregate: AggregateRoot, *, expected: int, actual: int) ->
     """Return the error for a change that is based on another version."""
     name = aggregate.aggregate_name or type(aggregate).__name__
     return VersionMismatchError(name, id_of(aggregate), expected, actual)
+
+
+# Pickles keep the released names of these classes, so that old and new processes can share a cache.
+_Pending = PendingState
+PendingState.__qualname__ = "_Pending"
+PendingState.__module__ = __name__
+TriggeredEvents.__module__ = __name__

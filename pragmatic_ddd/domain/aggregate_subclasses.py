@@ -8,12 +8,13 @@ from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.entity import Entity
 from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd.domain.pending import (
-    _PENDING,
-    _for_copy,
+    PENDING_KEY,
+    fields_for_copy,
 )
 
 
-def _check_name_attribute(cls: type[Entity]) -> None:
+def check_name_attribute(cls: type[Entity]) -> None:
+    """Raise ``TypeError`` unless the class attribute ``aggregate_name`` can serve as a name."""
     name = inspect.getattr_static(cls, "aggregate_name")
     # Any string is accepted, because only the outbox and broadcasts restrict the characters.
     if not (name is None or isinstance(name, str) or hasattr(name, "__get__")):
@@ -28,7 +29,7 @@ def _check_name_attribute(cls: type[Entity]) -> None:
         )
 
 
-def _intercept_hook(cls: Any, root: type) -> None:  # noqa: ANN401  # a subclass of AggregateRoot
+def intercept_data_sync_hook(cls: Any, root: type) -> None:  # noqa: ANN401  # a subclass of AggregateRoot
     """Route the data-sync hook through ``around_hook``.
 
     Rules must be checked between the hook and the write, and a custom repository does both.
@@ -45,7 +46,7 @@ def _intercept_hook(cls: Any, root: type) -> None:  # noqa: ANN401  # a subclass
     @functools.wraps(method)
     def hook(self: Entity, *args: object, **kwargs: object) -> object:
         bound = method.__get__(self) if is_own else getattr(super(cls, self), name)
-        pending = self.__dict__.get(_PENDING)
+        pending = self.__dict__.get(PENDING_KEY)
         if pending is None or (around := pending.around_hook) is None:
             return bound(*args, **kwargs)
         pending.around_hook = None  # the hook may call that of its base class
@@ -57,19 +58,19 @@ def _intercept_hook(cls: Any, root: type) -> None:  # noqa: ANN401  # a subclass
     type.__setattr__(cls, name, hook)
 
 
-def _separate_pydantic_copies(cls: Any) -> None:  # noqa: ANN401  # a pydantic model class
+def separate_pydantic_copies(cls: Any) -> None:  # noqa: ANN401  # a pydantic model class
     """Give the copies of a model their own pending state. pydantic overrides ``__getstate__``."""
     get_state, get_copy = cls.__getstate__, cls.__copy__
 
     def get_separate_state(self: object) -> object:
         state = get_state(self)
         if isinstance(state, dict) and "__dict__" in state:
-            return state | {"__dict__": _for_copy(state["__dict__"])}
+            return state | {"__dict__": fields_for_copy(state["__dict__"])}
         return state
 
     def get_separate_copy(self: object) -> object:
         copied = get_copy(self)
-        object.__setattr__(copied, "__dict__", _for_copy(vars(copied)))
+        object.__setattr__(copied, "__dict__", fields_for_copy(vars(copied)))
         return copied
 
     type.__setattr__(cls, "__getstate__", get_separate_state)

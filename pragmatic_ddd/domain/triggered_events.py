@@ -105,12 +105,14 @@ class TriggeredEvents:
         """Keep the first ``count`` events and discard the rest."""
         del self._items[count:]
 
-    def _has_completion(self) -> bool:
-        """Search only back to the latest timer, which an earlier completion would have rejected."""
-        for item in reversed(self._items):
-            if isinstance(item, Completion | ScheduledEvent):
-                return isinstance(item, Completion)
-        return False
+
+def has_completion(events: TriggeredEvents) -> bool:
+    """Return whether a saga has just completed."""
+    for item in reversed(events._items):  # noqa: SLF001  # of this module
+        # An earlier completion would have rejected the latest timer, so the search ends there.
+        if isinstance(item, Completion | ScheduledEvent):
+            return isinstance(item, Completion)
+    return False
 
 
 def is_deferred(item: PendingItem) -> bool:

@@ -23,7 +23,7 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd._orm import ORM_STATE
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, TriggeredEvents
 from pragmatic_ddd.domain.invariants import has_invariants
-from pragmatic_ddd.domain.pending import claim_events, forget_operations, pull_broken_rules
+from pragmatic_ddd.domain.pending import forget_operations, pull_broken_rules, withhold_from_copies
 from pragmatic_ddd.domain.scheduling import TimerRequest
 from pragmatic_ddd.domain.triggered_events import EventsMark, PendingItem
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError, UnitOfWorkError
@@ -323,7 +323,9 @@ class FrameStack:
         pin = self.pins.get(state)
         if pin is None:
             pin = self.pins[state] = Pin(aggregate)
-            claim_events(aggregate, functools.partial(_count_claimed, ref(self), ref(state)))
+            withhold_from_copies(
+                aggregate, functools.partial(_count_claimed, ref(self), ref(state))
+            )
         pin.left_with = None
         self.unflushed.add(pin)
         self.annotated.add(state)

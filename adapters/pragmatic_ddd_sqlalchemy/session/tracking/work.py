@@ -21,11 +21,11 @@ from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.domain.invariants import check_declarations, invariants_of
 from pragmatic_ddd.domain.pending import (
     add_pending,
-    claimed_events,
     has_collected,
     note_tracked,
     note_untracked,
     observe_collection,
+    withheld_events,
 )
 from pragmatic_ddd.domain.triggered_events import PendingItem, is_deferred
 from pragmatic_ddd.errors import UnitOfWorkError
@@ -383,7 +383,7 @@ class SessionWork:
         carried = 0 if stack is None else stack.carried_from(given)
         if instance_state(merged).key is None and not merged.triggered_events:
             # No row exists, so the transaction that flushed the original was rolled back.
-            for event in claimed_events(given):
+            for event in withheld_events(given):
                 _copy_to(merged, event)
         for event in ready[carried:]:
             _copy_to(merged, event)
