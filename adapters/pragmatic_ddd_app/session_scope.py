@@ -16,7 +16,6 @@ from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd.errors import InboxUnavailableError, UnitOfWorkError
 from pragmatic_ddd_app.session_arguments import sync_session_of
-from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
 from pragmatic_ddd_sqlalchemy.errors import (
@@ -24,6 +23,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translated,
     unconfirmed_commit_reported,
 )
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import check_before_commit
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER
 

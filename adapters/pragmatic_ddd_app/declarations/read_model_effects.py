@@ -6,7 +6,7 @@ from contextvars import ContextVar
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.read_models.emptying import LISTING_ADVICE
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
 from pragmatic_ddd_sqlalchemy.tables import DDL

@@ -21,8 +21,8 @@ from sqlalchemy.util import greenlet_spawn
 from pragmatic_ddd_app.flask_host import flask_session
 from pragmatic_ddd_app.running_call import current_caller
 from pragmatic_ddd_app.session_scope import ScopedSession, current_session, is_managed
-from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import WRITES
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER

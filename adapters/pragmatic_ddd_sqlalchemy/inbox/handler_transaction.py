@@ -36,7 +36,6 @@ from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports.inbox import Handling
-from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import IRunningStatements
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
@@ -67,6 +66,7 @@ from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
 from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import accepting_schema_map
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork

@@ -11,7 +11,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, SessionTransaction
 
-from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 
 _LOCAL_SETTING = re.compile(
     r"\s*(?:SET\s+LOCAL|SELECT\s+(?:pg_catalog\.)?set_config)\b", re.IGNORECASE

@@ -23,8 +23,8 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener
 from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 
 _logger = logging.getLogger(__name__)
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 
 # Unlike SET SESSION, this takes no round trip, and cannot stay in effect after an error.
 _PREFIX = "SET STATEMENT innodb_snapshot_isolation = OFF FOR "

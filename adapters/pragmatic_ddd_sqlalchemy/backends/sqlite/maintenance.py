@@ -13,8 +13,8 @@ from typing import cast
 
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.backends.connection_listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.backends.interfaces.connections import IFileLock, WriteAttemptedError
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 
 # With WAL, only writers are in the way, and waiting for them blocks no other connection.
 _WAL_WAIT_MILLISECONDS = 250

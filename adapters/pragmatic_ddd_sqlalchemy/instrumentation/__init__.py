@@ -1,0 +1,1 @@
+"""Everything that the library changes in SQLAlchemy goes through this package."""
