@@ -24,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     unconfirmed_commit_reported,
 )
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
 from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import check_before_commit
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER
 
@@ -91,7 +92,7 @@ class _Attempt:
 @functools.cache
 def _listen_to_sessions() -> None:
     """Listen on the class, because ``remove()`` or a nested scope gives the task a new session."""
-    sa.event.listen(Session, "after_begin", _after_begin)
+    add_listener(Session, "after_begin", _after_begin)
 
 
 def _after_begin(session: Session, begun: SessionTransaction, connection: sa.Connection) -> None:
@@ -179,11 +180,11 @@ def adopting_transaction(session: Session) -> Iterator[None]:
         adoptable = None
         return current
 
-    vars(session)["begin"] = begin
+    restore_methods = override_methods(session, {"begin": begin})
     try:
         yield
     finally:
-        del vars(session)["begin"]
+        restore_methods()
 
 
 def current_session(scoped: ScopedSession | None) -> Session | None:

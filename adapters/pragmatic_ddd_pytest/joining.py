@@ -14,6 +14,11 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
 from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import refuse_commit
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import _GUARD, IN_TEST_TRANSACTION
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import (
+    SessionEvent,
+    add_listener,
+    remove_listener,
+)
 
 
 def sessions_joined_to(connection: sa.Connection) -> contextlib.AbstractContextManager[None]:
@@ -69,7 +74,7 @@ def sessions_redirected(source: sa.Engine, target: sa.Engine | sa.Connection) ->
         redirect(session)
 
     # The listeners reach sessions that exist already, such as a scoped one.
-    listeners: dict[str, Callable[..., None]] = {
+    listeners: dict[SessionEvent, Callable[..., None]] = {
         "after_transaction_create": lambda session, _: redirect(session),
         "do_orm_execute": lambda state: redirect(state.session),
     }
@@ -81,12 +86,12 @@ def sessions_redirected(source: sa.Engine, target: sa.Engine | sa.Connection) ->
 
 
 @contextlib.contextmanager
-def listening_to_sessions(listeners: Mapping[str, Callable[..., None]]) -> Iterator[None]:
+def listening_to_sessions(listeners: Mapping[SessionEvent, Callable[..., None]]) -> Iterator[None]:
     """Listen to these events of all sessions during a block."""
     with contextlib.ExitStack() as stack:
         for name, listener in listeners.items():
-            sa.event.listen(Session, name, listener)
-            stack.callback(sa.event.remove, Session, name, listener)
+            add_listener(Session, name, listener)
+            stack.callback(remove_listener, Session, name, listener)
         yield
 
 

@@ -33,6 +33,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.shortcuts import (
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import running_loop
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter
 
@@ -71,11 +72,11 @@ class RecordedRows:
         self._inserter, store._inserter = store._inserter, self  # type: ignore[assignment]  # noqa: SLF001
         note = self._note_begin
         notifier, store._notifier = store._notifier, None  # noqa: SLF001  # it would start a thread
-        sa.event.listen(store.engine, "begin", note)
+        add_listener(store.engine, "begin", note)
         try:
             yield
         finally:
-            sa.event.remove(store.engine, "begin", note)
+            remove_listener(store.engine, "begin", note)
             store._inserter, store._notifier = self._inserter, notifier  # noqa: SLF001
             self._delete_pending()
 

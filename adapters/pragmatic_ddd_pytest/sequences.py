@@ -15,6 +15,7 @@ from pragmatic_ddd_pytest.rows import has_begun_in_sqlite
 from pragmatic_ddd_sqlalchemy.backends.connection_options import reads_only
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
 from pragmatic_ddd_sqlalchemy.connections.redirects import redirecting
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 
 
@@ -49,12 +50,12 @@ class RedirectedSequences:
                 with self._lock:
                     self._threads[connection] = threading.get_ident()
 
-        sa.event.listen(self.engine, "begin", note_begin)
+        add_listener(self.engine, "begin", note_begin)
         try:
             with redirecting(source, self):
                 yield
         finally:
-            sa.event.remove(self.engine, "begin", note_begin)
+            remove_listener(self.engine, "begin", note_begin)
 
     def take_ids(self, table: sa.Table, sequence: str, count: int, first: int | None) -> int:
         take = functools.partial(self._take, table, sequence, count, first)

@@ -19,8 +19,9 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
 from pragmatic_ddd_pytest.joining import listening_to_sessions
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import Comparison, compare, fingerprint
-from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.structure.children import parent_links
 from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import installed_attributes
 from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
@@ -81,7 +82,7 @@ class StoredValueCheck:
         if transaction.parent is None and isinstance(session, OutboxSession):
             self._writes_of(session)
             # On the instance, so that it runs after the outbox's listener has flushed.
-            sa.event.listen(session, "before_commit", self._check_commit)
+            add_listener(session, "before_commit", self._check_commit)
 
     def _note_flush(self, session: Session, _context: object) -> None:
         for instance in (*session.new, *filter(session.is_modified, session.dirty)):

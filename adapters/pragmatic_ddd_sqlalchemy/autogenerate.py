@@ -28,6 +28,7 @@ from sqlalchemy.dialects import mysql
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     GENERATED,
     GENERATED_KEYS,
@@ -272,28 +273,25 @@ def _warn_of_unscaled_amounts(dialect: sa.Dialect, item: object, live: object) -
         )
 
 
-def _hiding(run_filters: Callable[..., bool]) -> Callable[..., bool]:
-    @functools.wraps(run_filters)
-    def run(  # noqa: PLR0917  # Alembic's signature
-        self: AutogenContext,
-        object_: object,
-        name: object,
-        type_: str,
-        reflected: bool,  # noqa: FBT001  # as above
-        compare_to: object,
-    ) -> bool:
-        _assume_optional_default(object_, compare_to)
-        if _is_hidden(self, object_, is_live=reflected) or _is_needless_rename(self, object_):
-            return False
-        if not run_filters(self, object_, name, type_, reflected, compare_to):
-            return False
-        _warn_of_unscaled_amounts(self.dialect, object_, compare_to)
-        is_removed = reflected and compare_to is None
-        return not (is_removed and _is_kept(object_))
-
-    return run
+def _filter_object(  # noqa: PLR0917  # Alembic's signature
+    run_filters: Callable[..., bool],
+    context: AutogenContext,
+    object_: object,
+    name: object,
+    type_: str,
+    reflected: bool,  # noqa: FBT001  # as above
+    compare_to: object,
+) -> bool:
+    _assume_optional_default(object_, compare_to)
+    if _is_hidden(context, object_, is_live=reflected) or _is_needless_rename(context, object_):
+        return False
+    if not run_filters(context, object_, name, type_, reflected, compare_to):
+        return False
+    _warn_of_unscaled_amounts(context.dialect, object_, compare_to)
+    is_removed = reflected and compare_to is None
+    return not (is_removed and _is_kept(object_))
 
 
 # Only env.py can pass include_object. Removing the operations afterwards would be too late,
 # because Alembic has then logged them as detected changes.
-AutogenContext.run_object_filters = _hiding(AutogenContext.run_object_filters)  # type: ignore[method-assign]
+wrap_method(AutogenContext, "run_object_filters", _filter_object)

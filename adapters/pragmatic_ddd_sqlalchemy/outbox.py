@@ -54,8 +54,8 @@ from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.session.commit.attachment import adopt_idle, attach_to
 from pragmatic_ddd_sqlalchemy.session.commit.writer import IEagerPath, IJobSubscribers, OutboxWriter
-from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import (
-    register_outbox,
+from pragmatic_ddd_sqlalchemy.session.lost_events.reports import register_outbox
+from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import (
     watch_unattached_sessions,
 )
 from pragmatic_ddd_sqlalchemy.session.tracking.work import Attachment, OutboxSession

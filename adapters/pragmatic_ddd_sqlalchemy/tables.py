@@ -18,6 +18,7 @@ from sqlalchemy.dialects import mysql
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     BLOCKING,
     DUE,
@@ -431,7 +432,7 @@ def _has_generated_columns(*_: object, dialect: sa.Dialect, **__: object) -> boo
 
 def _index_by_generated_columns(table: sa.Table) -> None:
     alter = _generated_columns(table).execute_if(callable_=_has_generated_columns)
-    sa.event.listen(table, "after_create", alter)
+    add_listener(table, "after_create", alter)
 
 
 def _generated_columns(table: sa.Table) -> sa.schema.ExecutableDDLElement:

@@ -7,6 +7,7 @@ from sqlalchemy.orm import Mapped, Mapper, SynonymProperty
 from sqlalchemy.orm.exc import UnmappedColumnError
 
 from pragmatic_ddd.domain.model import is_pydantic_model
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 
 # Key in ``Column.info``: the mixin added the server default, so the live column may lack it.
 OPTIONAL_DEFAULT = "pragmatic_ddd.optional_default"
@@ -46,9 +47,6 @@ class Versioned:
         version: int = 0
 
 
-# Not __mapper_args__, which a class's own would replace, and not __init_subclass__, which
-# DeclarativeBase calls after it has mapped the class.
-@sa.event.listens_for(Versioned, "instrument_class", propagate=True)
 def _add_version(mapper: Mapper[Any], cls: type) -> None:
     existing = None if mapper.concrete else mapper.version_id_col  # explicit or inherited
     if existing is not None:
@@ -90,8 +88,6 @@ def _version_column(table: sa.FromClause, cls: type) -> sa.ColumnElement[Any] | 
     return named
 
 
-# Only the finished mapper knows which attribute maps the column.
-@sa.event.listens_for(Versioned, "after_mapper_constructed", propagate=True)
 def _check_version(mapper: Mapper[Any], cls: type) -> None:
     column, name = mapper.version_id_col, cls.__name__
     if column is None:
@@ -114,3 +110,10 @@ def _check_version(mapper: Mapper[Any], cls: type) -> None:
             'existing data under another attribute, as in release = mapped_column("version"), '
             'and declare version: Mapped[int] = mapped_column("lock_version")'
         )
+
+
+# Not __mapper_args__, which a class's own would replace, and not __init_subclass__, which
+# DeclarativeBase calls after it has mapped the class.
+add_listener(Versioned, "instrument_class", _add_version, propagate=True)
+# Only the finished mapper knows which attribute maps the column.
+add_listener(Versioned, "after_mapper_constructed", _check_version, propagate=True)

@@ -19,6 +19,8 @@ from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.inbox.joined_unit_of_work import JoinedUnitOfWork
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import OverriddenMethod, override_methods
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 
@@ -36,7 +38,7 @@ def new_transaction(work: SqlAlchemyUnitOfWork, outbox: sa.Table) -> Iterator[No
             transactions_of(connection.dialect).take_write_lock(connection, outbox)
 
     work.session.expire_on_commit = False
-    sa.event.listen(work.session, "after_begin", prepare)
+    add_listener(work.session, "after_begin", prepare)
     with _committing(work):
         work.session.begin()  # it connects to nothing
         yield
@@ -88,20 +90,16 @@ def kept_open(work: SqlAlchemyUnitOfWork, command: str) -> Iterator[None]:
         return begin(nested=True) if nested else reject("call session.begin()")
 
     # No session event can veto a rollback or a close.
-    replacements: dict[str, Callable[..., object]] = {"begin": begin_savepoint}
+    replacements: dict[OverriddenMethod, Callable[..., object]] = {"begin": begin_savepoint}
     for name in ("commit", "rollback", "close"):
         replacements[name] = functools.partial(reject, f"call session.{name}()")
-    attributes = vars(session)
-    earlier = {name: attributes[name] for name in replacements if name in attributes}
-    attributes.update(replacements)
+    restore_methods = override_methods(session, replacements)
     work._reject_end = reject  # noqa: SLF001
     try:
         yield
     finally:
         work._reject_end = None  # noqa: SLF001
-        for name in replacements:
-            del attributes[name]
-        attributes.update(earlier)
+        restore_methods()
     if session.get_transaction() is not transaction:
         reject("end its transaction")
 

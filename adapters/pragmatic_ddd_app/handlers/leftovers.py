@@ -15,16 +15,21 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_scoped_session
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd_app.flask_host import flask_session
 from pragmatic_ddd_app.running_call import current_caller
 from pragmatic_ddd_app.session_scope import ScopedSession, current_session, is_managed
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import WRITES
-from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import (
+    ConnectionEvent,
+    add_listener,
+    remove_listener,
+)
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+from pragmatic_ddd_sqlalchemy.session.lost_events import watcher
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER
 from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 
@@ -149,7 +154,7 @@ class _Transaction:
         def roll_back_savepoint(*_: object) -> None:
             self.has_written = end_savepoint()
 
-        listeners: dict[str, Callable[..., Any]] = {
+        listeners: dict[ConnectionEvent, Callable[..., Any]] = {
             "after_cursor_execute": note,
             "savepoint": lambda *_: before_savepoints.append(self.has_written),
             "release_savepoint": end_savepoint,
@@ -168,10 +173,14 @@ class _Attempt:
     unsaved: dict[Session, str] = attrs.Factory(dict)
     is_closed: bool = False  # a task that the handler has started may outlive the attempt
 
-    def watches(self, session: Session) -> bool:
+    def note_begin(self, session: Session) -> None:
         if self.is_closed or OWNED_BY_HANDLER in session.info:
-            return False
-        return self.leftovers.has_container or session is self.leftovers.scoped_session()
+            return
+        if self.leftovers.has_container or session is self.leftovers.scoped_session():
+            self.transactions[session] = _Transaction()
+
+    def note_commit(self, session: Session) -> None:
+        self.unsaved.pop(session, None)
 
     def join(self, session: Session) -> None:
         """Watch a transaction that has begun before the attempt."""
@@ -209,32 +218,17 @@ def _has_changes(session: Session) -> bool:
 
 @functools.cache
 def listen_for_leftovers() -> None:
-    """Listen on the class, because the user's code creates these sessions."""
-    sa.event.listen(Session, "after_transaction_create", _after_create)
-    sa.event.listen(Session, "after_begin", _after_begin)
-    sa.event.listen(Session, "after_commit", _after_commit)
-    sa.event.listen(Session, "after_transaction_end", _after_end)
+    """Watch all sessions, because the user's code creates these."""
+    watcher.on_begin(_current_attempt, _Attempt.note_begin)
+    watcher.on_connect(_watched_transaction, _Transaction.watch)
+    watcher.on_commit(_current_attempt, _Attempt.note_commit)
+    watcher.on_end(_current_attempt, _Attempt.forget)
 
 
-def _after_create(session: Session, created: SessionTransaction) -> None:
+def _current_attempt(_session: Session) -> _Attempt | None:
+    return _current.get()
+
+
+def _watched_transaction(session: Session) -> _Transaction | None:
     attempt = _current.get()
-    if attempt is not None and created.parent is None and attempt.watches(session):
-        attempt.transactions[session] = _Transaction()
-
-
-def _after_begin(session: Session, begun: SessionTransaction, connection: sa.Connection) -> None:
-    attempt = _current.get()
-    if attempt is not None and begun.parent is None and session in attempt.transactions:
-        attempt.transactions[session].watch(connection)
-
-
-def _after_commit(session: Session) -> None:
-    attempt = _current.get()
-    if attempt is not None and not session.in_nested_transaction():
-        attempt.unsaved.pop(session, None)
-
-
-def _after_end(session: Session, ended: SessionTransaction) -> None:
-    attempt = _current.get()
-    if attempt is not None and ended.parent is None:
-        attempt.forget(session)
+    return None if attempt is None else attempt.transactions.get(session)

@@ -18,6 +18,7 @@ from pragmatic_ddd.application.inbox.by_state import StateSubscriber
 from pragmatic_ddd_app.declarations.broadcast_order import order_problem
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.running_call import RunningCall
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 
 _misuse = MisuseLog(__name__)
@@ -105,10 +106,10 @@ def _warn_on_commit(session: Session, effects: SideEffects, problem: str) -> Non
         if is_committed and (has_written or cast("OutboxSession", session).outbox_work.committed):
             effects.misuse.once("separate-transaction").warn("%s", problem)
 
-    sa.event.listen(session, "after_flush", note_write)
-    sa.event.listen(session, "do_orm_execute", note_statement)
-    sa.event.listen(session, "after_commit", note_commit)
-    sa.event.listen(session, "after_transaction_end", report)
+    add_listener(session, "after_flush", note_write)
+    add_listener(session, "do_orm_execute", note_statement)
+    add_listener(session, "after_commit", note_commit)
+    add_listener(session, "after_transaction_end", report)
 
 
 def note_broadcast(topic: str, aggregate_type: str, durable: Sequence[Subscription]) -> None:

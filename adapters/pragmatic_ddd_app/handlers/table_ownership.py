@@ -11,6 +11,7 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.handlers.delivery_transaction import Deliveries, Events
 from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel
 from pragmatic_ddd_sqlalchemy.read_models.table_names import TableName
 from pragmatic_ddd_sqlalchemy.session.structure.children import registry_mappers
@@ -52,8 +53,8 @@ def _can_have_rows(mapper: orm.Mapper[object]) -> bool:
 
 def listen_for_statements(engine: sa.Engine) -> None:
     """Listen on the engine, because a handler may also open a session of its own. Idempotent."""
-    sa.event.listen(engine, "before_execute", _check_statement)
-    sa.event.listen(engine, "before_cursor_execute", _check_sql)
+    add_listener(engine, "before_execute", _check_statement)
+    add_listener(engine, "before_cursor_execute", _check_sql)
 
 
 class TableOwnership:

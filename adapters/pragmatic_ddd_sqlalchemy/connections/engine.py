@@ -40,6 +40,8 @@ from pragmatic_ddd_sqlalchemy.backends.sqlite.unprepared import (
 )
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactSqliteCompiler
 from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import use_subclass
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await, running_loop
 
 if TYPE_CHECKING:
@@ -145,10 +147,10 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     mark_prepared(engine)
     # Without the driver's BEGIN, SQLAlchemy would take every transaction for autocommit.
     engine.dialect.skip_autocommit_rollback = False
-    sa.event.listen(engine, "connect", prepare)
-    sa.event.listen(engine, "begin", preparation.begin)
+    add_listener(engine, "connect", prepare)
+    add_listener(engine, "begin", preparation.begin)
     if in_memory or engine.dialect.is_async:  # open connections cannot be closed here
-        sa.event.listen(engine, "checkout", prepare)
+        add_listener(engine, "checkout", prepare)
     else:
         engine.dispose()
     return engine
@@ -354,11 +356,11 @@ class SqliteWriters:
 
     def __attrs_post_init__(self) -> None:
         self._reset()
-        sa.event.listen(self.engine, "begin", self._note)
-        sa.event.listen(self.engine, "commit", self._end)
-        sa.event.listen(self.engine, "rollback", self._end)
-        sa.event.listen(self.engine, "reset", self._forget)
-        sa.event.listen(self.engine, "invalidate", self._forget)
+        add_listener(self.engine, "begin", self._note)
+        add_listener(self.engine, "commit", self._end)
+        add_listener(self.engine, "rollback", self._end)
+        add_listener(self.engine, "reset", self._forget)
+        add_listener(self.engine, "invalidate", self._forget)
         reset_in_child(self._reset)
 
     @classmethod
@@ -417,7 +419,7 @@ def _is_prepared(engine: sa.Engine) -> bool:
 def _add_safeguards(engine: sa.Engine) -> None:
     """Set up what a SQLite engine needs whether or not it is prepared."""
     if engine.dialect.statement_compiler is SQLiteCompiler:
-        engine.dialect.statement_compiler = ExactSqliteCompiler
-    sa.event.listen(engine, "invalidate", preparation.release_locks)
+        use_subclass(engine.dialect, "statement_compiler", ExactSqliteCompiler)
+    add_listener(engine, "invalidate", preparation.release_locks)
     if not is_in_memory(engine):
         fork_gate().hold_while_in_use(engine)

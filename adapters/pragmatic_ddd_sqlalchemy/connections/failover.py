@@ -20,6 +20,7 @@ from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.errors import (
     causes_of,
 )
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 
 _CHECKED = "pragmatic_ddd.read_only_errors"
 _WRITABLE_VALUES = frozenset(
@@ -37,9 +38,9 @@ def enable_failover(engine: sa.Engine) -> None:
     backend = find_backend(engine.dialect.name)
     probe = None if backend is None else backend.connections.read_only_probe
     check = _ReadOnlyCheck(probe, engine.dialect.loaded_dbapi.Error)
-    sa.event.listen(engine, "handle_error", check.on_error)
-    sa.event.listen(engine, "connect", check.on_connect)
-    sa.event.listen(engine, "checkout", check.on_checkout)
+    add_listener(engine, "handle_error", check.on_error)
+    add_listener(engine, "connect", check.on_connect)
+    add_listener(engine, "checkout", check.on_checkout)
 
 
 @attrs.define(eq=False)

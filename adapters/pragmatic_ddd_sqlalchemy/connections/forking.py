@@ -22,6 +22,8 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.process import around_fork, reset_in_child
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import is_wrapped, wrap_method
 
 _misuse = MisuseLog(__name__)
 
@@ -59,8 +61,8 @@ class ForkGate:
     def hold_while_in_use(self, engine: sa.Engine) -> None:
         """Delay forks while connections are in use, and close idle ones before each fork."""
         _watch(engine.pool, self, gates_checkouts=True)
-        sa.event.listen(engine, "checkout", lambda _, entry, __: self.enter(entry))
-        sa.event.listen(engine, "detach", lambda _, entry: self.inside.pop(entry, None))
+        add_listener(engine, "checkout", lambda _, entry, __: self.enter(entry))
+        add_listener(engine, "detach", lambda _, entry: self.inside.pop(entry, None))
         if not engine.dialect.is_async:  # only their event loop can close async connections
             self._to_close.add(engine)
 
@@ -112,7 +114,7 @@ def fork_gate() -> ForkGate:
 
 @attrs.frozen(eq=False, kw_only=True)
 class _GatedPool:
-    """Gated wrappers for a pool's methods. The instance itself replaces ``Pool.connect``.
+    """The callbacks around a pool's methods.
 
     Attributes:
         gate: The gate to enter.
@@ -121,62 +123,49 @@ class _GatedPool:
 
     gate: ForkGate
     gates_checkouts: bool
-    _connect: Callable[[], PoolProxiedConnection]
-    _create: Callable[[ConnectionPoolEntry], DBAPIConnection]
-    _check_in: Callable[[ConnectionPoolEntry], None]
-    _recreate: Callable[[], sa.Pool]
 
-    def __call__(self) -> PoolProxiedConnection:
+    def connect(self, proceed: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
         purpose = self, threading.get_ident()
         try:
             if self.gates_checkouts:
                 self.gate.enter(purpose)
-            return self._connect()
+            return proceed()
         finally:
             self.gate.inside.pop(purpose, None)  # atomic, so Ctrl-C cannot interrupt it
 
-    def create(self, rec: ConnectionPoolEntry) -> DBAPIConnection:
-        """Enter the gate and open a connection. ``__call__`` leaves the gate."""
+    def create(
+        self, proceed: Callable[[ConnectionPoolEntry], DBAPIConnection], record: ConnectionPoolEntry
+    ) -> DBAPIConnection:
+        """Enter the gate and open a connection. ``connect`` leaves the gate."""
         self.gate.enter((self, threading.get_ident()))
-        return self._create(rec)
+        return proceed(record)
 
-    def check_in(self, record: ConnectionPoolEntry) -> None:
+    def check_in(
+        self, proceed: Callable[[ConnectionPoolEntry], None], record: ConnectionPoolEntry
+    ) -> None:
         """Leave the gate only once the connection is pooled, where the next fork can close it."""
         inside, purpose = self.gate.inside, object()
         try:
             if record in inside:  # change the key: another thread may check the record out at once
                 inside[purpose] = threading.get_ident()
                 del inside[record]
-            self._check_in(record)
+            proceed(record)
         finally:
             inside.pop(purpose, None)
 
-    def recreate(self) -> sa.Pool:
+    def recreate(self, proceed: Callable[[], sa.Pool]) -> sa.Pool:
         """Gate the replacement pool that ``Engine.dispose`` creates."""
-        pool = self._recreate()
+        pool = proceed()
         _watch(pool, self.gate, gates_checkouts=self.gates_checkouts)
         return pool
 
 
 def _watch(pool: sa.Pool, gate: ForkGate, *, gates_checkouts: bool) -> None:
-    """Wrap the methods of a pool.
-
-    Events are not enough: none fires after all connect listeners have finished, and any listener on
-    the engine makes SQLAlchemy dispatch all other engine events too.
-    """
-    if isinstance(pool.connect, _GatedPool):
+    if is_wrapped(pool, "connect"):
         return
-    gated = _GatedPool(
-        gate=gate,
-        gates_checkouts=gates_checkouts,
-        connect=pool.connect,
-        create=pool._invoke_creator,  # noqa: SLF001  # SQLAlchemy has no public name for it
-        check_in=pool._return_conn,  # noqa: SLF001  # the "checkin" event fires too early
-        recreate=pool.recreate,
-    )
-    vars(pool).update(
-        connect=gated,
-        _invoke_creator=gated.create,
-        _return_conn=gated.check_in,
-        recreate=gated.recreate,
-    )
+    gated = _GatedPool(gate=gate, gates_checkouts=gates_checkouts)
+    # First, because it leaves the gate that another thread may enter through ``create``.
+    wrap_method(pool, "connect", gated.connect)
+    wrap_method(pool, "_invoke_creator", gated.create)
+    wrap_method(pool, "_return_conn", gated.check_in)
+    wrap_method(pool, "recreate", gated.recreate)

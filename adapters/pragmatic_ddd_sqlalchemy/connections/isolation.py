@@ -5,7 +5,6 @@ neither translates their errors nor returns a connection to the pool if the rese
 such failure would permanently shrink the pool.
 """
 
-import functools
 import logging
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -15,6 +14,8 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from pragmatic_ddd_sqlalchemy.backends.selection import is_embedded
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 
 _logger = logging.getLogger(__name__)
 
@@ -27,9 +28,9 @@ def enable_safe_reset(engine: sa.Engine) -> None:
     """Make the engine's pool discard a connection whose level cannot be reset. Idempotent."""
     dialect = engine.dialect
     if not is_embedded(dialect) and _HOOKED not in vars(dialect):
-        sa.event.listen(engine.pool, "checkin", _discard_if_not_reset)
-        reset = functools.partial(_reset, dialect.reset_isolation_level)
-        vars(dialect).update({_HOOKED: True}, reset_isolation_level=reset)
+        add_listener(engine.pool, "checkin", _discard_if_not_reset)
+        wrap_method(dialect, "reset_isolation_level", _reset)
+        vars(dialect)[_HOOKED] = True
 
 
 def _reset(reset: Callable[[DBAPIConnection], None], connection: DBAPIConnection) -> None:

@@ -12,6 +12,7 @@ from sqlalchemy.engine import ExceptionContext
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.errors import is_commit_outcome_unknown, is_conflict
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 
 
 @attrs.define(eq=False)
@@ -52,5 +53,5 @@ def outages_of(engine: sa.Engine) -> Outages:
     """Return the record that all stores and views of an engine share."""
     if engine.dialect not in _by_dialect:
         outages = _by_dialect[engine.dialect] = Outages()
-        sa.event.listen(engine, "handle_error", outages.on_error)
+        add_listener(engine, "handle_error", outages.on_error)
     return _by_dialect[engine.dialect]

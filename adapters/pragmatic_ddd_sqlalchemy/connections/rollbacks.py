@@ -20,6 +20,7 @@ from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.backends.interfaces.rollbacks import Rollback
 from pragmatic_ddd_sqlalchemy.backends.selection import rollbacks_of
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 
 _ALREADY_ENDED = (
     "the transaction cannot be committed because an error or a statement has already ended it: "
@@ -59,7 +60,7 @@ def watch_errors(dialect: sa.Dialect) -> None:
     """Start tracking errors in an engine's transactions, without altering them. Idempotent."""
     tracker = _tracker()
     if dialect not in tracker.dialects:
-        sa.event.listen(dialect, "handle_error", tracker.note)
+        add_listener(dialect, "handle_error", tracker.note)
         tracker.dialects.add(dialect)
 
 

@@ -28,6 +28,7 @@ from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of, with_new_pool
 from pragmatic_ddd_sqlalchemy.connections.shortages import shortage_of
 from pragmatic_ddd_sqlalchemy.errors import is_too_many_connections
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 
 T = TypeVar("T")
@@ -184,10 +185,8 @@ class ShrinkingPool:
         backend = find_backend(self._engine.dialect.name)
         connections = None if backend is None else backend.connections
         copy = _EngineCopy(with_new_pool(self._engine), connections)
-        sa.event.listen(
-            copy.engine.pool, "connect", functools.partial(self._on_connect, copy.entries)
-        )
-        sa.event.listen(copy.engine.pool, "invalidate", self._on_invalidate)
+        add_listener(copy.engine.pool, "connect", functools.partial(self._on_connect, copy.entries))
+        add_listener(copy.engine.pool, "invalidate", self._on_invalidate)
         self._copies.append(copy)
         return copy
 

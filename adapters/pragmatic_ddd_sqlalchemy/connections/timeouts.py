@@ -37,6 +37,8 @@ from pragmatic_ddd_sqlalchemy.connections.application_loop import (
 )
 from pragmatic_ddd_sqlalchemy.connections.pools import replace_connections, with_new_pool
 from pragmatic_ddd_sqlalchemy.connections.shortages import Shortage, shortage_of
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 
 _logger = logging.getLogger(__name__)
 
@@ -266,21 +268,15 @@ def _install_hooks(engine: sa.Engine) -> None:
     dialect = engine.dialect
     if _HOOKED not in vars(dialect) and (server := server_of(dialect)) is not None:
         # First, because other listeners may run statements.
-        sa.event.listen(engine.pool, "checkout", _on_checkout, insert=True)
-        sa.event.listen(engine.pool, "checkin", _on_checkin)
-        sa.event.listen(engine.pool, "invalidate", _on_invalidate)
-        vars(dialect).update(
-            {_HOOKED: True},
-            do_ping=functools.partial(_ping, dialect.do_ping),
-            connect=functools.partial(
-                _connect,
-                server,
-                dialect.connect,
-                dialect.driver,
-                application_loop_of(engine),
-                shortage_of(engine),
-            ),
+        add_listener(engine.pool, "checkout", _on_checkout, insert=True)
+        add_listener(engine.pool, "checkin", _on_checkin)
+        add_listener(engine.pool, "invalidate", _on_invalidate)
+        connect = functools.partial(
+            _connect, server, dialect.driver, application_loop_of(engine), shortage_of(engine)
         )
+        wrap_method(dialect, "connect", connect)
+        wrap_method(dialect, "do_ping", _ping)
+        vars(dialect)[_HOOKED] = True
 
 
 def _ping(ping: Callable[[DBAPIConnection], bool], dbapi_connection: DBAPIConnection) -> bool:
@@ -290,10 +286,10 @@ def _ping(ping: Callable[[DBAPIConnection], bool], dbapi_connection: DBAPIConnec
 
 def _connect(
     server: IServer,
-    connect: Callable[..., DBAPIConnection],
     driver: str,
     application_loop: ApplicationLoop,
     shortage: Shortage,
+    connect: Callable[..., DBAPIConnection],
     /,
     *args: object,
     **kwargs: object,

@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.inbox.commit_warnings import OWN_SESSION_ADVICE
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
 from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import keep_loaded_versions
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
@@ -26,8 +27,6 @@ from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 # A key in ``Session.info``: the ``CommitWarnings`` of a subscriber with ``allow_commit=True``.
 ALLOW_COMMIT = "pragmatic_ddd.allow_commit"
 ALLOW_COMMIT_ADVICE = f"{OWN_SESSION_ADVICE}. Use allow_commit=True only for short CRUD helpers"
-
-_METHODS = ("begin", "commit", "rollback")
 
 
 def refuse_commit(problem: str) -> UnitOfWorkError:
@@ -49,17 +48,16 @@ def commits_as_savepoints(session: Session) -> Iterator[None]:
         return
     savepoints = _Savepoints(session, session.get_transaction(), session.begin)
     savepoints.open()
-    attributes = vars(session)
-    own = {name: attributes[name] for name in _METHODS if name in attributes}
-    attributes.update({name: getattr(savepoints, name) for name in _METHODS})
+    restore_methods = override_methods(
+        session,
+        {"begin": savepoints.begin, "commit": savepoints.commit, "rollback": savepoints.rollback},
+    )
     try:
         with savepoints.until_return:
             yield
             savepoints.check_not_ended()
     finally:
-        for name in _METHODS:
-            del attributes[name]
-        attributes.update(own)
+        restore_methods()
 
 
 @attrs.define(eq=False)

@@ -11,11 +11,12 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.inbox.commit_savepoints import ALLOW_COMMIT_ADVICE
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import OverriddenMethod, override_methods
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 
 # No event precedes a checkout, but each goes through one of the first two. The third creates
 # savepoints, whose rollback must not undo the deferred work.
-_METHODS = ("get_bind", "connection", "begin")
+_METHODS: tuple[OverriddenMethod, ...] = ("get_bind", "connection", "begin")
 
 _preparing: ContextVar[object] = ContextVar("preparing", default=None)
 
@@ -38,12 +39,13 @@ def on_first_use(
             )
         prepare()
 
-    first_use, attributes = _FirstUse(check_and_prepare, is_async), vars(session)
-    own = {name: attributes[name] for name in _METHODS if name in attributes}
+    first_use = _FirstUse(check_and_prepare, is_async)
+    overrides: dict[OverriddenMethod, Callable[..., object]] = {}
     for name in _METHODS:
-        attributes[name] = functools.partial(first_use.call, getattr(session, name))
+        overrides[name] = functools.partial(first_use.call, getattr(session, name))
     refusals: list[Exception] = []
-    attributes["begin"] = functools.partial(_begin_savepoint, attributes["begin"], refusals)
+    overrides["begin"] = functools.partial(_begin_savepoint, overrides["begin"], refusals)
+    restore_methods = override_methods(session, overrides)
     try:
         yield
         first_use.ensure()
@@ -56,9 +58,7 @@ def on_first_use(
         if not isinstance(first_use.failure, Exception):
             raise
     finally:
-        for name in _METHODS:
-            del attributes[name]
-        attributes.update(own)
+        restore_methods()
     if first_use.failure is not None:
         raise first_use.failure
 

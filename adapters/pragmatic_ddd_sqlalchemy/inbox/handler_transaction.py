@@ -66,7 +66,11 @@ from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
 from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
 from pragmatic_ddd_sqlalchemy.inbox.schema_maps import accepting_schema_map
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
-from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import (
+    ConnectionEvent,
+    add_listener,
+    remove_listener,
+)
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
@@ -463,7 +467,7 @@ class _Guard:
         return True
 
     def _track_statements(self, connection: sa.Connection, statements: IRunningStatements) -> None:
-        listeners: dict[str, Callable[..., None]] = {
+        listeners: dict[ConnectionEvent, Callable[..., None]] = {
             "before_cursor_execute": statements.before_execute,
             "after_cursor_execute": statements.after_execute,
         }
@@ -561,8 +565,8 @@ class _Guard:
 @functools.cache
 def listen_for_transactions() -> None:
     """Listen on the class, because a listener for each session takes a tenth of an event's time."""
-    sa.event.listen(Session, "after_begin", _after_begin, insert=True)
-    sa.event.listen(Session, "after_commit", _after_commit, insert=True)
+    add_listener(Session, "after_begin", _after_begin, insert=True)
+    add_listener(Session, "after_commit", _after_commit, insert=True)
 
 
 def _after_begin(session: Session, _: object, connection: sa.Connection) -> None:

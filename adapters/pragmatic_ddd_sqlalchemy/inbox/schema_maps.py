@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, SessionTransaction
 
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
 
 _LOCAL_SETTING = re.compile(
     r"\s*(?:SET\s+LOCAL|SELECT\s+(?:pg_catalog\.)?set_config)\b", re.IGNORECASE
@@ -29,8 +30,6 @@ def accepting_schema_map(session: Session) -> Iterator[None]:
 
     SQLAlchemy would ignore it, because marking the event has already connected the session.
     """
-    attributes = vars(session)
-    earlier = attributes.get("connection")
     connect = session.connection
 
     def connection(
@@ -46,13 +45,11 @@ def accepting_schema_map(session: Session) -> Iterator[None]:
             _apply(schemas, session, found)
         return found
 
-    attributes["connection"] = connection
+    restore_methods = override_methods(session, {"connection": connection})
     try:
         yield
     finally:
-        del attributes["connection"]
-        if earlier is not None:
-            attributes["connection"] = earlier
+        restore_methods()
 
 
 @attrs.define(eq=False)
@@ -119,7 +116,7 @@ class SelectedSchemas:
 @functools.cache
 def listen_for_schemas() -> None:
     """Listen on the class, because ``scoped_session.remove()`` replaces the session."""
-    sa.event.listen(Session, "after_begin", _after_begin)
+    add_listener(Session, "after_begin", _after_begin)
 
 
 def _after_begin(session: Session, begun: SessionTransaction, connection: sa.Connection) -> None:
@@ -132,7 +129,7 @@ def _apply(schemas: Any, session: Session, connection: sa.Connection) -> None:  
     """Set the map for one transaction, even on a connection that outlives it, as in a test."""
     if _EARLIER_MAPS not in session.info:
         session.info[_EARLIER_MAPS] = {}
-        sa.event.listen(session, "after_transaction_end", _restore)
+        add_listener(session, "after_transaction_end", _restore)
     session.info[_EARLIER_MAPS].setdefault(connection, _map_of(connection))
     connection.execution_options(schema_translate_map=schemas)
 

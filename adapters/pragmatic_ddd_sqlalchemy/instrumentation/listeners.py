@@ -1,31 +1,94 @@
-"""Adds and removes the event listeners of one connection."""
+"""Adds and removes event listeners, and lists the events that the library uses."""
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Literal
 
 import sqlalchemy as sa
 from sqlalchemy.exc import InvalidRequestError
 
+SessionEvent = Literal[
+    "after_transaction_create",
+    "after_begin",
+    "do_orm_execute",
+    "before_flush",
+    "after_flush",
+    "before_commit",
+    "after_commit",
+    "after_rollback",
+    "after_transaction_end",
+    "after_attach",
+    "pending_to_transient",
+    "persistent_to_transient",
+    "persistent_to_detached",
+    "deleted_to_detached",
+]
+MapperEvent = Literal[
+    "instrument_class",
+    "after_mapper_constructed",
+    "before_mapper_configured",
+    "mapper_configured",
+    "after_configured",
+    "init",
+    "load",
+    "refresh",
+    "refresh_flush",
+    "before_insert",
+    "after_insert",
+    "before_update",
+    "after_update",
+    "before_delete",
+    "after_delete",
+]
+AttributeEvent = Literal["attribute_instrument", "set", "append", "remove", "bulk_replace"]
+ConnectionEvent = Literal[
+    "begin",
+    "commit",
+    "rollback",
+    "savepoint",
+    "release_savepoint",
+    "rollback_savepoint",
+    "before_execute",
+    "before_cursor_execute",
+    "after_cursor_execute",
+]
+_DialectEvent = Literal["handle_error"]
+_PoolEvent = Literal["connect", "checkout", "reset", "checkin", "invalidate", "detach"]
+_TableEvent = Literal["column_reflect", "after_create"]
+
+_Event = Literal[
+    SessionEvent,
+    MapperEvent,
+    AttributeEvent,
+    ConnectionEvent,
+    _DialectEvent,
+    _PoolEvent,
+    _TableEvent,
+]
+
 
 def add_listener(
-    connection: sa.Connection, name: str, listener: Callable[..., object], *, retval: bool = False
+    target: object, name: _Event, listener: Callable[..., object], **options: bool
 ) -> None:
     """Like ``event.listen``, but works on connections of an ``execution_options()`` engine."""
     try:
-        sa.event.listen(connection, name, listener, retval=retval)
+        sa.event.listen(target, name, listener, **options)
     except InvalidRequestError:
-        with _flat_dispatch(connection, name):
-            sa.event.listen(connection, name, listener, retval=retval)
+        if not isinstance(target, sa.Connection):
+            raise
+        with _flat_dispatch(target, name):
+            sa.event.listen(target, name, listener, **options)
 
 
-def remove_listener(connection: sa.Connection, name: str, listener: Callable[..., object]) -> None:
+def remove_listener(target: object, name: _Event, listener: Callable[..., object]) -> None:
     """Undo ``add_listener``."""
     try:
-        sa.event.remove(connection, name, listener)
+        sa.event.remove(target, name, listener)
     except InvalidRequestError:
-        with _flat_dispatch(connection, name):
-            sa.event.remove(connection, name, listener)
+        if not isinstance(target, sa.Connection):
+            raise
+        with _flat_dispatch(target, name):
+            sa.event.remove(target, name, listener)
 
 
 @contextlib.contextmanager

@@ -9,6 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd.domain import AggregateRoot, Entity
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.mapping.child_lists import (
     ChildList,
     KeyOrderedChildList,
@@ -49,7 +50,7 @@ class ChildField:
         """Store the order of a list that is assigned to the mapped field."""
         list_class = self.list_class
         if list_class is not None:
-            sa.event.listen(
+            add_listener(
                 getattr(self.parent, self.name),
                 "bulk_replace",
                 lambda _parent, children, _initiator: list_class.store_order(children),

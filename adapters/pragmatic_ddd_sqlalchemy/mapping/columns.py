@@ -13,6 +13,7 @@ from pragmatic_ddd.domain.invariants import check_declarations
 from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped
 from pragmatic_ddd.domain.typed_ids import field_names
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType, field_type
 from pragmatic_ddd_sqlalchemy.mapping.loaded_types import check_codec, holds_objects, needed_type
 from pragmatic_ddd_sqlalchemy.mapping.value_objects import ValueLayout
@@ -89,7 +90,7 @@ class ColumnAssignment:
                 )
 
         if names:
-            sa.event.listen(cls, "before_insert", check)
+            add_listener(cls, "before_insert", check)
 
     def _key_for(self, name: str) -> str:
         """Return the column for ``status``, ``_status`` or ``self.__status``."""

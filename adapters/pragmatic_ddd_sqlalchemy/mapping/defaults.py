@@ -5,7 +5,8 @@ from collections.abc import Collection, Mapping
 from typing import Any, Self
 
 import attrs
-import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 
 
 @attrs.frozen
@@ -39,10 +40,10 @@ class Defaults:
     def listen(self, entity_class: type) -> None:
         """Apply them to the instances of the mapped class."""
         if self.shadowed:
-            sa.event.listen(entity_class, "init", self._on_init)
+            add_listener(entity_class, "init", self._on_init)
         if self.transient:
             # A factory that takes self may load the children.
-            sa.event.listen(entity_class, "load", self._on_load, restore_load_context=True)
+            add_listener(entity_class, "load", self._on_load, restore_load_context=True)
 
     def _on_init(self, entity: object, _args: object, _kwargs: object) -> None:
         for name, value in self.shadowed.items():

@@ -20,6 +20,7 @@ from pragmatic_ddd_sqlalchemy.column_types import (
     UtcInstantType,
     ValueObjectType,
 )
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.mapping.fields import FieldType
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 
@@ -119,8 +120,8 @@ def watch_time_zones(entity_class: type, columns: Mapping[str, sa.Column[Any]]) 
                 )
 
     if times:
-        sa.event.listen(entity_class, "before_insert", check)
-        sa.event.listen(entity_class, "before_update", check)
+        add_listener(entity_class, "before_insert", check)
+        add_listener(entity_class, "before_update", check)
 
 
 def watch_rounding(entity_class: type, columns: Mapping[str, sa.Column[Any]]) -> None:
@@ -139,8 +140,8 @@ def watch_rounding(entity_class: type, columns: Mapping[str, sa.Column[Any]]) ->
                 )
 
     if numbers:
-        sa.event.listen(entity_class, "before_insert", check)
-        sa.event.listen(entity_class, "before_update", check)
+        add_listener(entity_class, "before_insert", check)
+        add_listener(entity_class, "before_update", check)
 
 
 def _needed_for_class(cls: type, column_type: _ColumnType) -> str | None:

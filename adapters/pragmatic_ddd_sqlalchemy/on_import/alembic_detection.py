@@ -4,6 +4,7 @@ import sys
 
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.tables import on_outbox_table
 
 
@@ -15,4 +16,4 @@ def _extend_alembic(*_: object) -> None:
 _extend_alembic()
 # Alembic may be imported later. It reflects a table before it proposes to drop or change it.
 on_outbox_table.append(_extend_alembic)
-sa.event.listen(sa.Table, "column_reflect", _extend_alembic)
+add_listener(sa.Table, "column_reflect", _extend_alembic)

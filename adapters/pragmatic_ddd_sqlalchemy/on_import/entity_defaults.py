@@ -18,14 +18,13 @@ from pragmatic_ddd.domain.constructors import (
     copy_of_default,
     declared_signature,
 )
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 
 _misuse = MisuseLog(__name__)
 
 _SHARED = re.compile(r"\b(ClassVar|Final)\b")
 
 
-# On Mapper, so that it also reaches the classes that were mapped before this import.
-@sa.event.listens_for(Mapper, "mapper_configured")
 def _prepare(mapper: Mapper[Any], cls: type) -> None:
     if not issubclass(cls, Entity):
         return
@@ -48,8 +47,6 @@ def _copy_column_default(column: sa.Column[Any]) -> None:
         column.default = sa.ColumnDefault(lambda: copy_of_default(default))
 
 
-# Earlier than the others: the first "init" event configures the mapper, and cannot gain listeners.
-@sa.event.listens_for(Entity, "after_mapper_constructed", propagate=True)
 def _copy_class_defaults(_mapper: Mapper[Any], cls: type) -> None:
     """Copy the annotated, unmapped collections that are empty, and so are meant to be filled."""
     defaults = {}
@@ -67,5 +64,11 @@ def _copy_class_defaults(_mapper: Mapper[Any], cls: type) -> None:
             vars(instance).setdefault(name, copy_of_default(default))
 
     if defaults:
-        sa.event.listen(cls, "init", assign_copies)
-        sa.event.listen(cls, "load", assign_copies)
+        add_listener(cls, "init", assign_copies)
+        add_listener(cls, "load", assign_copies)
+
+
+# On Mapper, so that it also reaches the classes that were mapped before this import.
+add_listener(Mapper, "mapper_configured", _prepare)
+# Earlier than the others: the first "init" event configures the mapper, and cannot gain listeners.
+add_listener(Entity, "after_mapper_constructed", _copy_class_defaults, propagate=True)

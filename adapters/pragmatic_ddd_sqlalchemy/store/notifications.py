@@ -36,6 +36,7 @@ from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
 from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import INotifications
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
@@ -167,7 +168,7 @@ class Notifier:
         # event.contains() goes by id(), which a new engine can share with a collected one.
         if engine.dialect not in _watched:
             _watched.add(engine.dialect)
-            sa.event.listen(engine, "checkin", _on_checkin)
+            add_listener(engine, "checkin", _on_checkin)
 
     @contextlib.contextmanager
     def enabled(self) -> Iterator[None]:

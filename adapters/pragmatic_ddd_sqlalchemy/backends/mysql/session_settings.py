@@ -10,7 +10,6 @@ transaction sets what it needs, as on a shared pool.
 """
 
 import contextlib
-import functools
 import logging
 import math
 import time
@@ -25,6 +24,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from pragmatic_ddd_sqlalchemy.backends.mysql.limits import limits_of
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 
 _logger = logging.getLogger(__name__)
 
@@ -161,12 +161,10 @@ def is_expiring(entry: ConnectionPoolEntry) -> bool:
 def skip_empty_endings(dialect: sa.Dialect) -> None:
     """Send COMMIT and ROLLBACK on these connections only within a transaction. Idempotent."""
     if _HOOKED not in vars(dialect):
-        roll_back = functools.partial(_roll_back, dialect.do_rollback)
-        vars(dialect).update(
-            {_HOOKED: True},
-            do_commit=functools.partial(_end, dialect.do_commit),
-            do_rollback=functools.partial(_end, roll_back),
-        )
+        wrap_method(dialect, "do_commit", _end)
+        wrap_method(dialect, "do_rollback", _roll_back)
+        wrap_method(dialect, "do_rollback", _end)  # runs first
+        vars(dialect)[_HOOKED] = True
 
 
 def _is_recent(moment: float, wait_timeout: int) -> bool:

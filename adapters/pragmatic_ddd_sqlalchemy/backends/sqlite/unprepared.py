@@ -29,6 +29,8 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.message_context import handled_event_fields
 from pragmatic_ddd_sqlalchemy.backends.sqlite.writer_queue import WriterQueue
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import use_subclass
 
 _misuse = MisuseLog(__name__)
 
@@ -56,10 +58,10 @@ def mark_unprepared(engine: sa.Engine) -> None:
     context_class = engine.dialect.execution_ctx_cls
     if not issubclass(context_class, _BeginIfMissed):
         bases = (_BeginIfMissed, context_class)
-        engine.dialect.execution_ctx_cls = type(context_class.__name__, bases, {})
-    sa.event.listen(engine, "reset", _end_failed_commit)
+        use_subclass(engine.dialect, "execution_ctx_cls", type(context_class.__name__, bases, {}))
+    add_listener(engine, "reset", _end_failed_commit)
     if engine.dialect.is_async:
-        sa.event.listen(engine, "handle_error", _close_cancelled_cursor)
+        add_listener(engine, "handle_error", _close_cancelled_cursor)
 
 
 def mark_prepared(engine: sa.Engine) -> None:

@@ -18,9 +18,11 @@ from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import use_subclass, wrap_method
 from pragmatic_ddd_sqlalchemy.session.commit import hooks
-from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.lost_events.failures import watch_async_sessions
+from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.tracking.work import Attachment, OutboxSession
 
 _ATTACHMENT = "_pragmatic_ddd_attachment"  # an attribute of an engine or a session class
@@ -89,11 +91,11 @@ def attach_to(target: Any, attachment: Attachment) -> sa.Engine | None:  # noqa:
     if hasattr(getattr(factory, "class_", None), "sync_session_class"):
         inner = factory.kw.get("sync_session_class") or factory.class_.sync_session_class
         if isinstance(inner, sessionmaker):
-            inner.class_ = _hooked(inner.class_, factory, attachment)
+            use_subclass(inner, "class_", _hooked(inner.class_, factory, attachment))
         else:
             factory.configure(sync_session_class=_hooked(inner, factory, attachment))
     elif isinstance(factory, sessionmaker):
-        factory.class_ = _hooked(factory.class_, factory, attachment)
+        use_subclass(factory, "class_", _hooked(factory.class_, factory, attachment))
     else:
         raise TypeError(
             "sessions must be a sessionmaker (plain, scoped or async), your own session subclass "
@@ -145,7 +147,8 @@ def _own_sync_class(async_class: Any) -> type:  # noqa: ANN401
     """Give an async session class a sync session class that no other class shares."""
     inner: type = async_class.sync_session_class
     if not vars(inner).get(_ATTACHMENT) or "sync_session_class" not in vars(async_class):
-        inner = async_class.sync_session_class = type(inner.__name__, (inner,), {})
+        inner = type(inner.__name__, (inner,), {})
+        use_subclass(async_class, "sync_session_class", inner)
     return inner
 
 
@@ -169,22 +172,20 @@ def _attach_to_future_sessions(target: object, attachment: Attachment) -> None:
 
 @functools.cache
 def _watch_all_sessions() -> None:
-    sa.event.listen(Session, "after_transaction_create", _on_transaction)
+    add_listener(Session, "after_transaction_create", _on_transaction)
     hooks.listen(Session, only=_AdoptedSession)
     # These may be a session's first call, and OutboxSession overrides them.
     for name in ("merge", "merge_all", "bulk_save_objects"):
         if hasattr(Session, name):  # merge_all is new in SQLAlchemy 2.1
-            setattr(Session, name, _adopting(name, getattr(Session, name)))
+            wrap_method(Session, name, functools.partial(_adopt_and_call, name))
 
 
-def _adopting(name: str, method: Callable[..., object]) -> Callable[..., object]:
-    @functools.wraps(method)
-    def call(self: Session, *args: object, **options: object) -> object:
-        if adopt_idle(self):
-            return getattr(self, name)(*args, **options)
-        return method(self, *args, **options)
-
-    return call
+def _adopt_and_call(
+    name: str, proceed: Callable[..., object], session: Session, /, *args: object, **options: object
+) -> object:
+    if adopt_idle(session):
+        return getattr(session, name)(*args, **options)
+    return proceed(session, *args, **options)
 
 
 def _on_transaction(session: Session, transaction: SessionTransaction) -> None:
@@ -203,7 +204,7 @@ def _adopt(session: Session) -> bool:
         return False
     is_new = not isinstance(session, OutboxSession)
     if is_new:
-        session.__class__ = _adopted_class(type(session))
+        use_subclass(session, "__class__", _adopted_class(type(session)))
     adopted = cast("OutboxSession", session)
     adopted.outbox_attachment = attachment
     adopted.outbox_engine = engine

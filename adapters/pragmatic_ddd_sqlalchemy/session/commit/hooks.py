@@ -20,7 +20,7 @@ roots and children, and a session listens for detached objects only once it need
 import functools
 from collections.abc import Callable
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session, SessionTransaction, UOWTransaction
 from sqlalchemy.orm.attributes import instance_state
@@ -28,6 +28,7 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.errors import InsertDisconnectedError
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import SessionEvent, add_listener
 from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import (
     drop_hook_events,
     sync_before_flush,
@@ -67,7 +68,7 @@ def listen(sessions: type[Session], *, only: type[OutboxSession] | None = None) 
     """
     track_writes()
     track_mutations()
-    listeners: dict[str, Callable[..., None]] = {
+    listeners: dict[SessionEvent, Callable[..., None]] = {
         "after_attach": _attach,
         "deleted_to_detached": note_detached,
         "pending_to_transient": _become_new,
@@ -85,12 +86,12 @@ def listen(sessions: type[Session], *, only: type[OutboxSession] | None = None) 
     for name, listener in listeners.items():
         call = listener if only is None else functools.partial(_call_for, only, listener)
         # after_commit runs first, so that a failing listener cannot hide the commit.
-        event.listen(sessions, name, call, insert=name == "after_commit")
+        add_listener(sessions, name, call, insert=name == "after_commit")
 
 
 def listen_to_commits(session: OutboxSession) -> None:
     """Store one session's events after its class's listeners, which may raise more."""
-    event.listen(session, "before_commit", _write)
+    add_listener(session, "before_commit", _write)
 
 
 def _call_for(kind: type, listener: Callable[..., None], session: Session, *args: object) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, cast
 
 import attrs
-from sqlalchemy import Column, Connection, Select, event, select, update
+from sqlalchemy import Column, Connection, Select, select, update
 from sqlalchemy.orm import (
     ColumnProperty,
     LoaderCallableStatus,
@@ -26,6 +26,7 @@ from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd.domain.pending import read_loaded_versions_with
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import MapperEvent, add_listener
 from pragmatic_ddd_sqlalchemy.session.consistency.rereading import forget_queries
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State, Write
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
@@ -43,7 +44,7 @@ _ABSENT = object()
 @functools.cache
 def track_writes() -> None:
     """Register the mapper listeners that report writes and refreshes to outbox sessions."""
-    listeners: dict[str, Callable[..., None]] = {
+    listeners: dict[MapperEvent, Callable[..., None]] = {
         "before_insert": _before_insert,
         "after_insert": _after_insert,
         "before_update": _before_update,
@@ -51,12 +52,12 @@ def track_writes() -> None:
         "refresh": _refresh,
     }
     for name, listener in listeners.items():
-        event.listen(AggregateRoot, name, listener, propagate=True)
+        add_listener(AggregateRoot, name, listener, propagate=True)
     # With these options, SQLAlchemy adds no wrapper, so a restoration can tell them from a user's.
     for name, listener in (("before_delete", _before_delete), ("after_delete", _after_delete)):
-        event.listen(AggregateRoot, name, listener, propagate=True, raw=True, retval=True)
-    event.listen(Mapper, "after_configured", forget_mappings)
-    event.listen(Mapper, "after_configured", forget_queries)
+        add_listener(AggregateRoot, name, listener, propagate=True, raw=True, retval=True)
+    add_listener(Mapper, "after_configured", forget_mappings)
+    add_listener(Mapper, "after_configured", forget_queries)
     report_repetition()
     read_loaded_versions_with(_version_at_load)
 

@@ -14,10 +14,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import attrs
-from sqlalchemy import event, inspect
+from sqlalchemy import inspect
 from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, attributes
 
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.session.in_place.comparison_cache import ComparisonCache
 from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import (
     MutableAttributes,
@@ -305,7 +306,7 @@ class MutationTracker:
 def track_mutations() -> None:
     """Register the mapper listeners that trackers rely on. Idempotent."""
     take_snapshots()
-    event.listen(Mapper, "after_configured", _forget_classes)
+    add_listener(Mapper, "after_configured", _forget_classes)
 
 
 def _forget_classes() -> None:

@@ -31,6 +31,7 @@ from pragmatic_ddd_sqlalchemy.backends.selection import DIALECT_NAMES
 from pragmatic_ddd_sqlalchemy.column_types.enum_value import EnumValueType
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
 from pragmatic_ddd_sqlalchemy.column_types.utc_instant import UtcInstantType
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import MapperEvent, add_listener
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import (
     IMMUTABLE,
@@ -135,7 +136,7 @@ class MutableAttributes:
 
     def listen(self, mapper: Mapper[Any]) -> None:
         """Keep the snapshots of a class's instances up to date."""
-        listeners: dict[str, Callable[..., None]] = {
+        listeners: dict[MapperEvent, Callable[..., None]] = {
             "load": self._remember,
             "refresh": self._after_refresh,
             "refresh_flush": self._remember,
@@ -145,15 +146,15 @@ class MutableAttributes:
         if self.composites:
             listeners["before_insert"] = self._before_write
             listeners["before_update"] = self._before_write
-            sa.event.listen(mapper, "refresh", self._before_refresh, raw=True, insert=True)
+            add_listener(mapper, "refresh", self._before_refresh, raw=True, insert=True)
         # These run before the listeners of Mutable types, whose copies are shallow.
-        sa.event.listen(mapper, "refresh_flush", self._copy_defaults, raw=True, insert=True)
-        sa.event.listen(mapper, "refresh", self._copy_updated_values, raw=True, insert=True)
+        add_listener(mapper, "refresh_flush", self._copy_defaults, raw=True, insert=True)
+        add_listener(mapper, "refresh", self._copy_updated_values, raw=True, insert=True)
         for event_name, listener in listeners.items():
-            sa.event.listen(mapper, event_name, listener, raw=True)
+            add_listener(mapper, event_name, listener, raw=True)
         for composite in self.composites:
             on_assignment = functools.partial(_remember_composite, composite)
-            sa.event.listen(getattr(mapper.class_, composite), "set", on_assignment, raw=True)
+            add_listener(getattr(mapper.class_, composite), "set", on_assignment, raw=True)
 
     def _differences(self, state: State) -> Iterator[tuple[str, Comparison]]:
         if state.key is None:  # its INSERT writes the final values
@@ -269,7 +270,7 @@ class _AggregateMappers:
     def before_configured(self, mapper: Mapper[Any], _class: type) -> None:
         # A mapper's own listeners run after those of Mutable types, which convert loaded values.
         # "after_configured" is too late: other threads may already be loading by then.
-        sa.event.listen(mapper, "mapper_configured", self.configured)
+        add_listener(mapper, "mapper_configured", self.configured)
 
     def configured(self, mapper: Mapper[Any], cls: type) -> None:
         is_root = issubclass(cls, AggregateRoot)
@@ -292,11 +293,11 @@ class _AggregateMappers:
             return
         if mapper not in self.inspected:
             self.inspected.add(mapper)
-            sa.event.listen(mapper, "before_update", restore_row, raw=True)
+            add_listener(mapper, "before_update", restore_row, raw=True)
             warn_of_optional_composites(mapper)
             if mutable := _find_mutable_attributes(mapper):
                 mutable.listen(mapper)
-            sa.event.listen(mapper, "load", _note_load, raw=True)  # it may need the snapshots
+            add_listener(mapper, "load", _note_load, raw=True)  # it may need the snapshots
             mutable_attributes.cache_clear()
         for relationship in filter(holds_children, declared_relationships(mapper)):
             if relationship not in self.watched:
@@ -311,8 +312,8 @@ class _AggregateMappers:
 def take_snapshots() -> _AggregateMappers:
     """From now on, report the loads of all roots and children, and take snapshots. Idempotent."""
     mappers = _AggregateMappers()
-    sa.event.listen(Mapper, "before_mapper_configured", mappers.before_configured)
-    sa.event.listen(object, "attribute_instrument", mappers.attribute_added, propagate=True)
+    add_listener(Mapper, "before_mapper_configured", mappers.before_configured)
+    add_listener(object, "attribute_instrument", mappers.attribute_added, propagate=True)
     for mapper in root_mappers():
         mappers.add(mapper)
     return mappers

@@ -12,6 +12,8 @@ from http import HTTPStatus
 from types import ModuleType
 from typing import Any
 
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
+
 _REQUEST_FAILED = "_pragmatic_ddd_request_failed"  # an attribute of ``flask.g``
 
 _is_caller_failing = ContextVar("pragmatic_ddd.is_caller_failing", default=False)
@@ -42,23 +44,21 @@ def watch_flask() -> None:
 def _watch_async_sessions(asyncio_extension: ModuleType) -> None:
     session_class = asyncio_extension.AsyncSession
     for name in ("__aexit__", "close", "reset"):
-        setattr(session_class, name, _passing_failure(getattr(session_class, name)))
+        wrap_method(session_class, name, _pass_failure)
 
 
-def _passing_failure(method: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
-    @functools.wraps(method)
-    async def close(*args: object, **options: object) -> None:
-        if sys.exception() is None:
-            return await method(*args, **options)
-        was_failing = _is_caller_failing.get()
-        _is_caller_failing.set(True)
-        try:
-            return await method(*args, **options)
-        finally:
-            # A token would be invalid if the garbage collector closes this coroutine.
-            _is_caller_failing.set(was_failing)
-
-    return close
+async def _pass_failure(
+    close: Callable[..., Awaitable[None]], /, *args: object, **options: object
+) -> None:
+    if sys.exception() is None:
+        return await close(*args, **options)
+    was_failing = _is_caller_failing.get()
+    _is_caller_failing.set(True)
+    try:
+        return await close(*args, **options)
+    finally:
+        # A token would be invalid if the garbage collector closes this coroutine.
+        _is_caller_failing.set(was_failing)
 
 
 @functools.cache

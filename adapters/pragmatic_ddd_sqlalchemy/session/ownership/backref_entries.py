@@ -7,11 +7,11 @@ at the commit.
 
 import functools
 
-import sqlalchemy as sa
 from sqlalchemy.orm import NO_KEY, ONETOMANY, AttributeEventToken
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.collections import collection_adapter
 
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, loaded_members
 
@@ -23,7 +23,7 @@ def watch_backref_entries(relationship: Relationship) -> None:
     """Register the listeners on a relationship to children. Call this once for each."""
     if relationship.back_populates and relationship.direction is ONETOMANY and relationship.uselist:
         for name, listener in (("append", _note_append), ("remove", _note_removal)):
-            sa.event.listen(
+            add_listener(
                 relationship.class_attribute,
                 name,
                 functools.partial(listener, relationship),

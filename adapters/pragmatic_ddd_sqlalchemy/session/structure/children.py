@@ -31,6 +31,7 @@ from sqlalchemy.orm.exc import UnmappedClassError
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.invariants import check_declarations, has_invariants, invariants_of
+from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import Identity, State
 
 # Key in the info of a relationship. With False, its targets are outside the aggregate.
@@ -355,7 +356,9 @@ def root_mappers() -> list[Mapper[Any]]:
 def report_repetition() -> None:
     """Make ``*=`` on a list of children fire events. SQLAlchemy does not instrument it."""
 
-    def repeat(children: InstrumentedList[Any], count: SupportsIndex) -> InstrumentedList[Any]:
+    def repeat(
+        _proceed: object, children: InstrumentedList[Any], count: SupportsIndex
+    ) -> InstrumentedList[Any]:
         adapter: CollectionAdapter | None = collection_adapter(children)  # None once it is replaced
         if adapter is None or adapter.attr.parent_token not in _child_relationships():
             return list.__imul__(children, count)
@@ -366,7 +369,7 @@ def report_repetition() -> None:
             children.clear()
         return children
 
-    InstrumentedList.__imul__ = repeat  # type: ignore[method-assign,assignment]  # see above
+    wrap_method(InstrumentedList, "__imul__", repeat)
 
 
 def forget_mappings() -> None:

@@ -8,7 +8,6 @@ from weakref import WeakKeyDictionary
 
 import attrs
 from sqlalchemy import Connection, Engine, Table
-from sqlalchemy.event import listen
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, class_mapper, object_mapper, object_session
 from sqlalchemy.orm.attributes import instance_state
@@ -31,13 +30,14 @@ from pragmatic_ddd.domain.triggered_events import PendingItem, is_deferred
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.session.in_place.mutations import (
     MutationTracker,
     merging_changes,
 )
 from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import may_have_changed_in_place
 from pragmatic_ddd_sqlalchemy.session.lost_events import unstored
-from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import note_collection
+from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import note_collection
 from pragmatic_ddd_sqlalchemy.session.ownership.cascades import has_dynamic_list
 from pragmatic_ddd_sqlalchemy.session.ownership.listings import is_shallow_copy, shallow_copy_error
 from pragmatic_ddd_sqlalchemy.session.ownership.query_filter import is_write
@@ -405,7 +405,7 @@ class SessionWork:
 
     def _watch_detachment(self, session: Session) -> None:
         if not self._is_watching_detachment:
-            listen(session, "persistent_to_detached", note_detached)
+            add_listener(session, "persistent_to_detached", note_detached)
             self._is_watching_detachment = True
 
     def _expect_commit(self, session: Session) -> None:

@@ -20,7 +20,7 @@ __all__ = ["any_shop", "shop"]
 
 
 def warnings_in(caplog):
-    return [one.getMessage() for one in caplog.records if one.name.endswith("commit_checks")]
+    return [one.getMessage() for one in caplog.records if one.name.endswith("lost_events.reports")]
 
 
 @contextlib.contextmanager

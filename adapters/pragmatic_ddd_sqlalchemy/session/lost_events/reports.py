@@ -1,0 +1,72 @@
+"""Reports a commit that does not store its events: with an error if the outbox is strict."""
+
+from collections.abc import Sequence
+from weakref import WeakKeyDictionary
+
+import sqlalchemy as sa
+
+from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.backends.selection import find_backend
+from pragmatic_ddd_sqlalchemy.connections.engine import database_of
+
+_misuse = MisuseLog(__name__)
+
+_MAX_NAMES = 5
+
+# Location and strictness of each engine with an outbox. Its dialect stands for the engine, because
+# the copies made by Engine.execution_options() share it.
+_outboxes: "WeakKeyDictionary[sa.Dialect, tuple[object, bool]]" = WeakKeyDictionary()
+
+
+def register_outbox(engine: sa.Engine, *, strict: bool) -> None:
+    """Record that the engine's database has an outbox. One strict outbox makes it strict."""
+    _, was_strict = _outboxes.get(engine.dialect, (None, False))
+    _outboxes[engine.dialect] = _location(engine.url), strict or was_strict
+
+
+def strictness_of(engine: sa.Engine) -> bool | None:
+    """Return whether the outbox in the engine's database is strict; ``None`` if it has none."""
+    if engine.dialect in _outboxes:
+        return _outboxes[engine.dialect][1]
+    location = _location(engine.url)
+    # keyrefs() is a snapshot: another thread may register an outbox meanwhile.
+    known = [_outboxes[dialect] for key in _outboxes.keyrefs() if (dialect := key())]
+    return max((strict for other, strict in known if other == location), default=None)
+
+
+def report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict: bool) -> None:
+    """Log that a commit does not include the events of these aggregates, if there are any.
+
+    Raises:
+        UnitOfWorkError: Instead of logging, if ``strict`` is set.
+    """
+    if not aggregates:
+        return
+    names = ", ".join(_name(aggregate) for aggregate in aggregates[:_MAX_NAMES])
+    if len(aggregates) > _MAX_NAMES:
+        names += f" and {len(aggregates) - _MAX_NAMES} more"
+    if strict:
+        raise UnitOfWorkError(f"the commit would not store the events of {names}: {advice}")
+    _misuse.always("events-not-stored").warn(
+        "the commit does not store the events of %s: %s. With SqlAlchemyOutbox(strict=True) "
+        "this raises an error",
+        names,
+        advice,
+    )
+
+
+def _location(url: sa.URL) -> object:
+    host = (url.host or "localhost").lower()
+    backend = find_backend(url.get_backend_name())
+    port = url.port or (backend and backend.server and backend.server.default_port)
+    return "localhost" if host in {"127.0.0.1", "::1"} else host, port, database_of(url)
+
+
+def _name(aggregate: AggregateRoot) -> str:
+    """Name an aggregate without loading an expired attribute."""
+    state = sa.inspect(aggregate, raiseerr=False)
+    key = getattr(state, "identity", None) or (vars(aggregate).get("id"),)
+    identity = key[0] if len(key) == 1 else key
+    return f"{aggregate.aggregate_name} {identity!r} ({type(aggregate).__name__})"
