@@ -15,7 +15,7 @@ from pragmatic_ddd_app.async_bridges import IAsyncRepository, as_sync_repository
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.errors import unwrapped_translated
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import uninterrupted
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 T = TypeVar("T")

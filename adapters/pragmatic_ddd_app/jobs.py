@@ -20,7 +20,7 @@ from pragmatic_ddd_app.session_arguments import SessionOrUnitOfWork, outbox_of, 
 from pragmatic_ddd_app.wiring.arguments import checked_headers
 from pragmatic_ddd_app.wiring.awaiting import not_awaitable
 from pragmatic_ddd_sqlalchemy.outbox import record_message
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import JOB_TIMER, with_own_key
 
 

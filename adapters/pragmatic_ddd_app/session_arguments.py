@@ -14,7 +14,7 @@ from pragmatic_ddd.ports import IUnitOfWork, OutboxMessage
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox
 from pragmatic_ddd_sqlalchemy.session.commit.attachment import adopt_idle
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 AnySession: TypeAlias = Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any]
 SessionOrUnitOfWork: TypeAlias = AnySession | IUnitOfWork | AsyncUnitOfWork

@@ -24,7 +24,7 @@ from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import Comparison, c
 from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.structure.children import parent_links
 from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import installed_attributes
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 _CHECK_STORED = "pragmatic_ddd.check_stored"  # a key in Column.info
 _COLUMN_FIX = (

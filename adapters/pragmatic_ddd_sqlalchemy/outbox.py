@@ -58,7 +58,8 @@ from pragmatic_ddd_sqlalchemy.session.lost_events.reports import register_outbox
 from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import (
     watch_unattached_sessions,
 )
-from pragmatic_ddd_sqlalchemy.session.tracking.work import Attachment, OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.work import Attachment
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 

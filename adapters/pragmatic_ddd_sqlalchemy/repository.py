@@ -38,7 +38,7 @@ from pragmatic_ddd_sqlalchemy.session.in_place.mutations import (
     track_mutations,
 )
 from pragmatic_ddd_sqlalchemy.session.structure.keys import identity_of, key_values
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 

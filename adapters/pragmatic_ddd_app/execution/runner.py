@@ -29,7 +29,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translate_error,
     unwrapped_translated,
 )
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 
 # A whole command takes longer than the statements for which ``back_off`` is tuned.

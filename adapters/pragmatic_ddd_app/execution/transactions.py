@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.inbox.joined_unit_of_work import JoinedUnitOfWork
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import OverriddenMethod, override_methods
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 
 @contextlib.contextmanager

@@ -31,7 +31,7 @@ from pragmatic_ddd_sqlalchemy.primitives.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.lost_events import watcher
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 _logger = logging.getLogger(__name__)
 

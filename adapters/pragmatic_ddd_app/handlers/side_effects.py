@@ -19,7 +19,7 @@ from pragmatic_ddd_app.declarations.broadcast_order import order_problem
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.running_call import RunningCall
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 _misuse = MisuseLog(__name__)
 

@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.inbox.commit_warnings import OWN_SESSION_ADVICE
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
 from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import keep_loaded_versions
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 # A key in ``Session.info``: the ``CommitWarnings`` of a subscriber with ``allow_commit=True``.
 ALLOW_COMMIT = "pragmatic_ddd.allow_commit"

@@ -14,9 +14,10 @@ from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, is_retryable_conflict, translated
 from pragmatic_ddd_sqlalchemy.session.consistency.invariants import check_savepoint
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import version_key
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, Operations, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, Operations
 from pragmatic_ddd_sqlalchemy.session.structure.loading import load_whole
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
 
 

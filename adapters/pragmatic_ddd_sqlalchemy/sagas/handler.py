@@ -39,7 +39,7 @@ from pragmatic_ddd_sqlalchemy.sagas.restart import with_fresh_state
 from pragmatic_ddd_sqlalchemy.session.in_place.mutations import flag_possible_changes
 from pragmatic_ddd_sqlalchemy.session.structure.children import child_classes
 from pragmatic_ddd_sqlalchemy.session.structure.keys import bindable_key, key_value
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.timers.firing import TIMER_HEADER
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows, message_in
 

@@ -23,7 +23,8 @@ from pragmatic_ddd_sqlalchemy.instrumentation.methods import use_subclass, wrap_
 from pragmatic_ddd_sqlalchemy.session.commit import hooks
 from pragmatic_ddd_sqlalchemy.session.lost_events.failures import watch_async_sessions
 from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
-from pragmatic_ddd_sqlalchemy.session.tracking.work import Attachment, OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.work import Attachment
 
 _ATTACHMENT = "_pragmatic_ddd_attachment"  # an attribute of an engine or a session class
 _HOLDER = "_pragmatic_ddd_holder"  # a weak reference to what has that attribute for an engine

@@ -55,7 +55,8 @@ from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import track_con
 from pragmatic_ddd_sqlalchemy.session.lost_events.shared_engines import warn_if_shared
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession, note_detached
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.work import note_detached
 
 
 def listen(sessions: type[Session], *, only: type[OutboxSession] | None = None) -> None:

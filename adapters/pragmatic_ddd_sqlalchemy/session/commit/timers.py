@@ -15,7 +15,8 @@ from pragmatic_ddd.domain.typed_ids import id_spellings
 from pragmatic_ddd.errors import ForeignEventError
 from pragmatic_ddd.ports.timers import SagaStatus, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import Pin, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.pins import Pin
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 

@@ -13,16 +13,14 @@ import contextlib
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Any, Protocol, cast
+from typing import Protocol
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import UnboundExecutionError
-from sqlalchemy.orm import Mapper, Session
+from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd._orm import UNIQUE, is_unique
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Saga
 from pragmatic_ddd.domain.entity import id_of, is_identified_by, message_key
@@ -30,11 +28,9 @@ from pragmatic_ddd.domain.scheduling import NEEDS_TIMER_TABLE
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange, TimerKind
-from pragmatic_ddd_sqlalchemy.connections.engine import (
-    check_same_database,
-    is_autocommit,
-)
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
+from pragmatic_ddd_sqlalchemy.session.commit.connection import outbox_connection
+from pragmatic_ddd_sqlalchemy.session.commit.flushing import flush_until_stable, touch_unwritten
 from pragmatic_ddd_sqlalchemy.session.commit.timers import (
     changes_of_deleted,
     removals_of,
@@ -42,26 +38,21 @@ from pragmatic_ddd_sqlalchemy.session.commit.timers import (
     start_saga,
     timer_changes,
 )
-from pragmatic_ddd_sqlalchemy.session.consistency.invariants import check_commit, prepare_check
-from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import (
-    load_changed_roots,
-    touch_changed_roots,
-)
-from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key, version_of
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, Pin, State
+from pragmatic_ddd_sqlalchemy.session.consistency.invariants import check_commit
+from pragmatic_ddd_sqlalchemy.session.consistency.versioning import version_of
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.pins import Pin
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.state.unmapped import UnmappedAggregate
-from pragmatic_ddd_sqlalchemy.session.structure.children import has_changed_column, registry_mappers
 from pragmatic_ddd_sqlalchemy.session.structure.keys import omitted_key_columns
 from pragmatic_ddd_sqlalchemy.session.structure.loading import load_whole
+from pragmatic_ddd_sqlalchemy.session.structure.mapping_problems import mapping_problems
 from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import find_unmapped
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
 
 _logger = logging.getLogger(__name__)
 _misuse = MisuseLog(__name__)
-
-_MAX_ROUNDS = 100
 
 
 class IEagerPath(Protocol):
@@ -139,7 +130,7 @@ class OutboxWriter:
         if states:
             self._connect(session, stack, states)
         if not stack.is_touched:
-            _touch_unwritten(session, stack)
+            touch_unwritten(session, stack)
         # No mapper event reports a deleted aggregate whose row the flush reuses for a new one.
         for one in () if self.timers is None else session.deleted:
             if isinstance(one, AggregateRoot):
@@ -169,7 +160,7 @@ class OutboxWriter:
                 more. Nothing was stored; roll back.
         """
         stack.status.has_unstored |= bool(stack.pins)
-        pins = self._flush_until_stable(session, stack)
+        pins = flush_until_stable(session, stack)
         # Every aggregate now has the state that is stored, whichever repository has written it.
         stack.check_rules()
         if stack.top.to_check or stack.unmapped is not None:
@@ -219,39 +210,6 @@ class OutboxWriter:
                 self.eager.cancel(stack.reservation)
         except Exception:  # the transaction has ended, so the caller cannot act on this
             _logger.exception("eager path failed: %d events left to the relay", len(stack.stored))
-
-    def _flush_until_stable(self, session: Session, stack: FrameStack) -> list[tuple[State, Pin]]:
-        """Flush and build deferred events until no new events or changes appear.
-
-        Returns:
-            The aggregates whose events are to be stored.
-        """
-        resynced: set[object] = set()
-        for rounds in range(_MAX_ROUNDS):
-            _touch_unwritten(session, stack)  # a flush does nothing if no object is dirty
-            touch_changed_roots(session, stack)
-            stack.is_touched = True
-            try:
-                session.flush()
-            finally:
-                stack.is_touched = False
-            ownership = cast("OutboxSession", session).outbox_work.ownership
-            has_moved = ownership is not None and ownership.decide()
-            load_changed_roots(session, stack)
-            if not rounds:
-                for pin in stack.pins.values():
-                    pin.begin()
-            pins = list(stack.pins_with_events())
-            built = [pin.build() for _, pin in pins]
-            # A second flush picks up changes that listeners made during the first.
-            is_stable = not (has_moved or any(built) or stack.top.changed_roots)
-            is_flushed = is_stable and (rounds or not (stack.unwritten or session.dirty))
-            if is_flushed and (not stack.top.to_check or prepare_check(session, stack, resynced)):
-                return pins
-        raise UnitOfWorkError(
-            "deferred events or flush listeners are still raising new events after "
-            f"{_MAX_ROUNDS} rounds: check for a cycle"
-        )
 
     def _to_store(
         self, session: Session, stack: FrameStack, pins: list[tuple[State, Pin]]
@@ -324,7 +282,7 @@ class OutboxWriter:
     def _check_mapping(self, state: State) -> None:
         if state.class_ not in self._checked_classes:
             self._checked_classes.add(state.class_)
-            for problem in _mapping_problems(state.mapper):
+            for problem in mapping_problems(state.mapper):
                 _misuse.always("unsafe-aggregate-mapping").warn("%s", problem)
             for field in find_unmapped([state.mapper]):  # the start may not have seen the class
                 field.warn_once()
@@ -373,7 +331,7 @@ class OutboxWriter:
     def _connect(
         self, session: Session, stack: FrameStack, states: Iterable[State]
     ) -> sa.Connection:
-        return _outbox_connection(
+        return outbox_connection(
             session, stack, states, store=self.store, statement=self._statement
         )
 
@@ -382,24 +340,6 @@ def _published_types(messages: Iterable[OutboxMessage], changes: Iterable[TimerC
     """Return the names of the events that are published now, or when their timers fire."""
     scheduled = [change.message for change in changes if change.kind is TimerKind.EVENT]
     return {message.event_type for message in (*messages, *scheduled) if message is not None}
-
-
-def _touch_unwritten(session: Session, stack: FrameStack) -> None:
-    """Force a write of every aggregate that has events and has not been written yet.
-
-    Aggregates with a changed column are left to the flush. If a listener reverts that change, the
-    aggregate stays unwritten and is touched before the next flush.
-    """
-    pins = stack.unwritten.items()
-    unchanged = [one for one in pins if one[1].event_count and not has_changed_column(one[0])]
-    if not unchanged:
-        return
-    deleted = session.deleted
-    with session.no_autoflush:  # this runs inside a flush and may load a version
-        for state, pin in unchanged:
-            is_kept = state.persistent and pin.aggregate not in deleted
-            if is_kept and version_key(state.mapper) is not None:
-                touch(pin.aggregate)
 
 
 def _check_id_unchanged(aggregate: AggregateRoot, state: State, events: list[DomainEvent]) -> None:
@@ -419,140 +359,3 @@ def _reserve(eager: IEagerPath, count: int) -> Reservation | None:
     except Exception:  # the relay publishes unreserved rows, so the commit can proceed
         _logger.exception("eager path failed: %d events left to the relay", count)
         return None
-
-
-def _outbox_connection(
-    session: Session,
-    stack: FrameStack,
-    states: Iterable[State],
-    *,
-    store: SqlAlchemyOutboxStore,
-    statement: sa.Update,
-) -> sa.Connection:
-    """Return the connection for the outbox rows, after checking that the aggregates use it too.
-
-    The connection and the checked aggregates are cached on the stack.
-
-    Args:
-        session: The session.
-        stack: The state of its transaction.
-        states: The aggregates with events.
-        store: The outbox store.
-        statement: A write to the outbox table, which ``get_bind`` uses to choose the bind.
-
-    Raises:
-        UnitOfWorkError: Aggregates and events cannot be stored in one transaction.
-    """
-    bind = _bind(session, store, statement)
-    connection = session.connection(bind_arguments={"bind": bind})
-    check_same_database(connection.engine, store.engine)
-    _check_atomic(session, connection)
-    _check_same_connection(session, stack, bind, connection, states)
-    stack.is_joined = isinstance(bind, sa.Connection)
-    stack.connection = connection
-    stack.checked.update(states)
-    return connection
-
-
-def _bind(
-    session: Session, store: SqlAlchemyOutboxStore, statement: sa.Update
-) -> sa.Engine | sa.Connection:
-    try:
-        return session.get_bind(clause=statement)
-    except UnboundExecutionError as error:
-        raise UnitOfWorkError(
-            f"the session has no bind for the outbox: bind {store.table.fullname} to the same "
-            "engine as the aggregates"
-        ) from error
-
-
-def _check_atomic(session: Session, connection: sa.Connection) -> None:
-    if session.twophase:
-        raise UnitOfWorkError(
-            "the outbox does not support two-phase commits, because prepared rows are neither "
-            "visible nor rolled back: use a session without twophase=True"
-        )
-    if is_autocommit(connection):
-        raise UnitOfWorkError(
-            "the session's connection is in AUTOCOMMIT, so aggregates and their events would not "
-            "be stored atomically"
-        )
-
-
-def _check_same_connection(
-    session: Session,
-    stack: FrameStack,
-    bind: sa.Engine | sa.Connection,
-    connection: sa.Connection,
-    states: Iterable[State],
-) -> None:
-    for state in states:
-        write = stack.write_of(state)
-        if write is not None:
-            is_other = write.connection is not connection
-        elif session.get_bind(mapper=state.mapper) is bind:  # the same bind is the same connection
-            is_other = False
-        else:
-            arguments = {"mapper": state.mapper, "clause": sa.update(state.mapper)}
-            is_other = session.connection(bind_arguments=arguments) is not connection
-        if is_other:
-            raise UnitOfWorkError(
-                f"{state.class_.__name__} is stored on a different connection from the outbox: "
-                "bind it and the outbox table to the same engine. If the session overrides "
-                "get_bind, return the primary for Insert, Update and Delete statements"
-            )
-
-
-def _mapping_problems(mapper: Mapper[Any]) -> Iterator[str]:
-    """Yield each problem of an aggregate's mapping, with its remedy."""
-    name = mapper.class_.__qualname__
-    if mapper.version_id_col is None:
-        yield (
-            f"{name} is mapped without version_id_col: lost updates go unnoticed, and its events "
-            "keep their commit order only if each transaction updates, deletes or locks its row"
-        )
-    if _has_ambiguous_id(mapper):
-        yield (
-            f"{name}.id is neither part of the primary key nor unique: rows with the same id "
-            "count as one aggregate, and a watermark inbox drops their events. Make the column "
-            f"unique, or declare that it is with info={{{UNIQUE!r}: True}}"
-        )
-    for other in registry_mappers(mapper):
-        yield from _name_problems(mapper, other)
-
-
-def _has_ambiguous_id(mapper: Mapper[Any]) -> bool:
-    if "id" not in mapper.column_attrs:
-        return False
-    columns = [one for one in mapper.column_attrs["id"].columns if isinstance(one, sa.Column)]
-    if not columns or not set(mapper.primary_key).isdisjoint(columns):
-        return False
-    return not any(is_unique(column) or _has_unique_key(column) for column in columns)
-
-
-def _has_unique_key(column: sa.Column[Any]) -> bool:
-    keys: list[sa.UniqueConstraint | sa.Index] = [
-        *(one for one in column.table.constraints if isinstance(one, sa.UniqueConstraint)),
-        *(one for one in column.table.indexes if one.unique),
-    ]
-    return any(key.columns.keys() == [column.key] for key in keys)
-
-
-def _name_problems(mapper: Mapper[Any], other: Mapper[Any]) -> Iterator[str]:
-    name, other_name = mapper.class_.aggregate_name, getattr(other.class_, "aggregate_name", "")
-    if not other_name or not isinstance(other.local_table, sa.Table):
-        return
-    both = f"{mapper.class_.__qualname__} and {other.class_.__qualname__}"
-    share_rows = not set(mapper.primary_key).isdisjoint(other.primary_key)
-    if name == other_name and not share_rows:
-        yield (
-            f"{both} have separate tables but the same aggregate name {name!r}: rows with the "
-            "same id count as one aggregate, and a watermark inbox drops their events. Give each "
-            "class its own name=, unless ids are unique across the tables"
-        )
-    if name != other_name and share_rows and mapper.polymorphic_on is None:
-        yield (
-            f"{both} can load the same row under the aggregate names {name!r} and "
-            f"{other_name!r}, whose events may overtake each other. Give both classes the same "
-            "name=, or map a discriminator with polymorphic_on"
-        )

@@ -14,9 +14,12 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots, has_changed_column
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession, SessionWork, has_hook
+from pragmatic_ddd_sqlalchemy.session.tracking.aggregates import has_hook
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.work import SessionWork
 
 
 def sync_before_write(session: Session, aggregate: AggregateRoot) -> None:

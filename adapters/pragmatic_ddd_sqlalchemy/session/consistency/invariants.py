@@ -34,7 +34,8 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
     has_changed_column,
     loaded_parts,
 )
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession, has_hook
+from pragmatic_ddd_sqlalchemy.session.tracking.aggregates import has_hook
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 
 def prepare_check(session: Session, stack: FrameStack, resynced: set[object]) -> bool:

@@ -18,7 +18,8 @@ from sqlalchemy.orm import Mapper, Session, aliased, attributes
 from sqlalchemy.sql import visitors
 
 from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import Comparison, compare, fingerprint
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     child_classes,

@@ -21,13 +21,14 @@ from pragmatic_ddd_sqlalchemy.connections.pools import second_connection
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import version_key
 from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     holds_children,
     is_content,
 )
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 

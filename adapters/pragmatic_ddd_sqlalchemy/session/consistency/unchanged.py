@@ -4,9 +4,10 @@ from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import version_key
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import loaded_parts
-from pragmatic_ddd_sqlalchemy.session.tracking.work import WAS_ONLY_READ, OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.session import WAS_ONLY_READ, OutboxSession
 
 
 def detach_unchanged(session: OutboxSession) -> None:

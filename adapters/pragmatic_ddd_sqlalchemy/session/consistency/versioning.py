@@ -28,13 +28,16 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import MapperEvent, add_listener
 from pragmatic_ddd_sqlalchemy.session.consistency.rereading import forget_queries
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State, Write
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.frames import Write
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     forget_mappings,
     has_children,
     report_repetition,
 )
-from pragmatic_ddd_sqlalchemy.session.tracking.work import OutboxSession, SessionWork
+from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking.work import SessionWork
 
 AnyMapper = Mapper[Any]
 

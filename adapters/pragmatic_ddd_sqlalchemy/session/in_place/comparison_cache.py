@@ -16,7 +16,7 @@ from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import (
     mutable_attributes,
     snapshots_of,
 )
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 
 _BATCH_SIZE = 32
 

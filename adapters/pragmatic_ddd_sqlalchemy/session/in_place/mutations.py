@@ -28,7 +28,8 @@ from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import (
     mutable_classes,
     take_snapshots,
 )
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     ChangedRoots,
     child_classes,

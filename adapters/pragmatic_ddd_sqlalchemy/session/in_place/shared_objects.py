@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import (
     parts_of,
     value_of,
 )
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.loading import UNCACHED
 
 _OWN_MODULES = ("sqlalchemy.", "pragmatic_ddd_sqlalchemy.")

@@ -47,7 +47,7 @@ from pragmatic_ddd_sqlalchemy.session.in_place.shared_objects import (
 )
 from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import watch_backref_entries
 from pragmatic_ddd_sqlalchemy.session.ownership.transaction import restore_row
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     child_classes,

@@ -30,7 +30,8 @@ from pragmatic_ddd.ports import OutboxMessage, StoredMessage
 from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.session.lost_events.failures import is_failing, watch_flask
 from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 
 # A key in ``Session.info``. An application sets it on the session that it gives to a handler.
 OWNED_BY_HANDLER = "pragmatic_ddd.owned_by_handler"

@@ -12,7 +12,7 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.collections import collection_adapter
 
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, loaded_members
 
 # A key in InstanceState.info: the names of the lists in which the backref's entry still stands.

@@ -15,7 +15,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.allowance import MAX_ROWS
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     child_classes,

@@ -12,7 +12,7 @@ from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_backref_entries
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import ListOfParent, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import ListOfParent, State
 from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, loaded_members
 
 Link = tuple[State, Relationship]  # a child, and the relationship through which parents hold it

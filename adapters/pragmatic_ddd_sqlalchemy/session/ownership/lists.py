@@ -12,7 +12,7 @@ from pragmatic_ddd_sqlalchemy.session.ownership.listings import (
     is_shallow_copy,
 )
 from pragmatic_ddd_sqlalchemy.session.ownership.unadded import UnaddedChildren
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import ListOfParent, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import ListOfParent, State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     child_lists,

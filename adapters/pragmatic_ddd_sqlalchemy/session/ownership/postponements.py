@@ -20,7 +20,7 @@ from pragmatic_ddd_sqlalchemy.session.ownership.replacements import (
     find_replacements,
     with_new_unique_values,
 )
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import Identity, ListOfParent, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import Identity, ListOfParent, State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     has_changed_column,
     owning_roots,

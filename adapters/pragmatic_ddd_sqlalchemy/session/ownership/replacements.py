@@ -12,7 +12,7 @@ from sqlalchemy.orm import Mapper, PassiveFlag, Session, attributes
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd_sqlalchemy.session.ownership.cascades import owned_children
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import owning_roots
 
 UniqueValue = tuple[object, str]  # a key of a table, and its value as text

@@ -12,7 +12,7 @@ from sqlalchemy.orm.state import PendingCollection
 
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_last_entry
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import ListOfParent, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import ListOfParent, State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     ParentLink,
     Relationship,

@@ -32,7 +32,7 @@ from sqlalchemy.orm.exc import UnmappedClassError
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.invariants import check_declarations, has_invariants, invariants_of
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import Identity, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import Identity, State
 
 # Key in the info of a relationship. With False, its targets are outside the aggregate.
 CHILD = "pragmatic_ddd.child"

@@ -12,7 +12,7 @@ from sqlalchemy.orm import PassiveFlag, Session, attributes, selectinload, with_
 
 from pragmatic_ddd._orm import ORM_STATE
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     has_children,

@@ -16,7 +16,7 @@ from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import (
     connection_for,
     in_batches,
 )
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
     holds_children,

@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import (
     key_columns,
     tables_of,
 )
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     child_classes,
     owning_roots,

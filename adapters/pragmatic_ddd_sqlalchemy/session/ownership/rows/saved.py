@@ -37,7 +37,7 @@ from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import (
     key_columns,
     tables_of,
 )
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 
 _REMEDY = (
     "load both aggregates and their lists first, and run no query or flush between removing an "

@@ -15,7 +15,7 @@ from pragmatic_ddd_sqlalchemy.session.ownership.rows.tables import (
     in_batches,
     key_columns,
 )
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.loading import UNCACHED
 
 RowId = tuple[sa.Table, object]
