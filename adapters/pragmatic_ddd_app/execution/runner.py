@@ -108,7 +108,7 @@ class _Execution:
             attempt += 1
 
     def _reason_to_stop(self, work: SqlAlchemyUnitOfWork, attempt: int) -> str | None:
-        if cast("OutboxSession", work.session).outbox_work.has_earlier_changes:
+        if cast("OutboxSession", work.session).outbox_work.earlier_changes.were_found:
             # The rollback has discarded those changes, so a retry would succeed without them.
             return (
                 f"command {self.function.name!r} was not retried, because it added an aggregate "

@@ -12,7 +12,9 @@ from sqlalchemy.orm import SessionTransaction, attributes
 from pragmatic_ddd.domain.pending import forget_operations
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, is_retryable_conflict, translated
+from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import HookCalls
 from pragmatic_ddd_sqlalchemy.session.consistency.invariants import check_savepoint
+from pragmatic_ddd_sqlalchemy.session.consistency.stored_state import StoredStates
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import version_key
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, Operations
@@ -32,7 +34,7 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
     """
 
     owner: SqlAlchemyUnitOfWork | None = None
-    _was_locking: bool = attrs.field(init=False)
+    _had_unit: bool = attrs.field(init=False)
     _savepoint: SessionTransaction = attrs.field(init=False, repr=False)
     _locked: sa.Connection | None = attrs.field(default=None, init=False, repr=False)
     _stack: FrameStack = attrs.field(init=False, repr=False)
@@ -44,8 +46,8 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
     def __attrs_post_init__(self) -> None:
         if self.owner is not None:
             self.owner._check_open()  # noqa: SLF001  # of the base class
-        self._was_locking = (
-            isinstance(self.session, OutboxSession) and self.session.outbox_work.has_unit
+        self._had_unit = (
+            isinstance(self.session, OutboxSession) and self.session.outbox_work.protection.has_unit
         )
         super().__attrs_post_init__()
 
@@ -66,11 +68,11 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
         stack = self._stack = self._work.stack or FrameStack()
         self._outer = stack.first_frame, stack.has_flushed
         stack.first_frame, stack.has_flushed = len(stack.frames) - 1, False
-        stack.stored_states.clear()
+        stack.parts[StoredStates].clear()
         # No event precedes the expiry of an attribute, so this cannot wait for a failure.
         self._loaded = [(instance, dict(instance.__dict__)) for instance in self.session]
         self._operations = stack.operations()
-        self._synced = set(self._work.synced)
+        self._synced = set(self._work.transaction_parts[HookCalls].synced)
         self._untracked.start()
         return self
 
@@ -110,14 +112,15 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
         stack = self._stack
         stack.first_frame, had_flushed = self._outer
         stack.has_flushed |= had_flushed
-        stack.stored_states.clear()
+        stack.parts[StoredStates].clear()
         try:
             self.rollback()
         finally:
             self._registered.undo()
         if self._is_saved:
             return
-        self._work.synced &= self._synced  # the rollback has undone what the other hooks did
+        # The rollback has undone what the other hooks did.
+        self._work.transaction_parts[HookCalls].synced &= self._synced
         stack.reset_operations(self._operations)
         if error is None:
             with translated(), conflicts_translated():
@@ -146,8 +149,8 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
 
     def _end(self) -> None:
         self._has_ended = True
-        if not self._was_locking:
-            self._work.stop_locking_roots()
+        if not self._had_unit:
+            self._work.protection.end_unit()
 
     def _reload(self) -> None:
         """Load what the rollback has expired, because async code cannot load it lazily."""

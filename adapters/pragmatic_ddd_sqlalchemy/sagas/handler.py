@@ -36,6 +36,7 @@ from pragmatic_ddd.ports.timers import IgnoreReason, SagaStatus, TimerChange, Ti
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT, SagaRow, TimerRow
 from pragmatic_ddd_sqlalchemy.sagas.fields import warn_of_unmapped_values
 from pragmatic_ddd_sqlalchemy.sagas.restart import with_fresh_state
+from pragmatic_ddd_sqlalchemy.session.consistency.versioning import StartedSaga
 from pragmatic_ddd_sqlalchemy.session.in_place.mutations import flag_possible_changes
 from pragmatic_ddd_sqlalchemy.session.structure.children import child_classes
 from pragmatic_ddd_sqlalchemy.session.structure.keys import bindable_key, key_value
@@ -262,7 +263,7 @@ class _Instance:
 
     def _start(self, event: DomainEvent) -> None:
         saga = self.handler.saga.for_key(self.identity)
-        self.session.outbox_work.started = saga
+        self.session.outbox_work.session_parts[StartedSaga].saga = saga
         self.row["status"] = SagaStatus.RUNNING.value
         self._apply(saga, event)
         self.session.add(saga)

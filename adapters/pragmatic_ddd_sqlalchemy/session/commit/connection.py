@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import check_same_database, is_autocommit
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack, OutboxConnection
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 
 
@@ -44,9 +44,10 @@ def outbox_connection(
     check_same_database(connection.engine, store.engine)
     _check_atomic(session, connection)
     _check_same_connection(session, stack, bind, connection, states)
-    stack.is_joined = isinstance(bind, sa.Connection)
-    stack.connection = connection
-    stack.checked.update(states)
+    outbox = stack.parts[OutboxConnection]
+    outbox.is_joined = isinstance(bind, sa.Connection)
+    outbox.connection = connection
+    outbox.checked.update(states)
     return connection
 
 

@@ -5,9 +5,9 @@ Each step of a session triggers one action::
     load, add                     observe the aggregate
     it collects an event          pin it to the transaction
     before_flush                  repair lists, find changed roots, call their hooks, force writes
-    before_commit                 flush, check lists and invariants, then insert the outbox rows
+    before_commit                 ``OutboxWriter.write``: flush, check, and insert the outbox rows
     after_commit                  remove stored events from the aggregates (no SQL allowed)
-    after_transaction_end         notify the eager publisher, or discard rolled-back events
+    after_transaction_end         discard rolled-back events, and call ``OutboxWriter.finish``
 
 ``before_commit`` and ``after_commit`` also fire when a savepoint is released, and ``before_commit``
 does not indicate which of the open transactions is committing. Closing a session fires neither of
@@ -21,19 +21,20 @@ import functools
 from collections.abc import Callable
 
 from sqlalchemy import Connection
-from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session, SessionTransaction, UOWTransaction
-from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.errors import InsertDisconnectedError
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import SessionEvent, add_listener
+from pragmatic_ddd_sqlalchemy.session.commit.callbacks import EndCallbacks
+from pragmatic_ddd_sqlalchemy.session.commit.writer import CommitResult
 from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import (
     drop_hook_events,
     sync_before_flush,
 )
-from pragmatic_ddd_sqlalchemy.session.consistency.rereading import note_written_columns
+from pragmatic_ddd_sqlalchemy.session.consistency.rereading import (
+    expire_reread,
+    note_written_columns,
+)
 from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import (
     keep_loaded_versions,
     note_changed_by_unit,
@@ -52,7 +53,7 @@ from pragmatic_ddd_sqlalchemy.session.in_place.mutations import (
     track_mutations,
 )
 from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import track_connection, track_end
-from pragmatic_ddd_sqlalchemy.session.lost_events.shared_engines import warn_if_shared
+from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
@@ -103,17 +104,17 @@ def _call_for(kind: type, listener: Callable[..., None], session: Session, *args
 def _before_flush(session: OutboxSession, context: UOWTransaction, _instances: object) -> None:
     work = session.outbox_work
     stack = work.stack
-    is_locking = work.held is not None or work.has_invariants
+    is_locking = work.protection.is_on or work.has_invariants
     ownership = work.ownership
     if work.has_hooks or is_locking:
         found = _repair(session)
         if stack is not None and is_locking:
-            note_changed_roots(stack, found.under_invariants() if work.held is None else found)
-            if work.has_handler and work.has_unit:
+            note_changed_roots(stack, found if work.protection.is_on else found.under_invariants())
+            if work.protection.has_handler and work.protection.has_unit:
                 note_changed_by_unit(stack, found)
             if work.has_lists:
                 touch_before_cascade(session, stack)
-            if stack.is_touched:  # this flush belongs to the commit
+            if stack.phase is CommitPhase.FLUSHING:
                 touch_changed_roots(session, stack)
         if work.has_hooks:
             sync_before_flush(session, found)
@@ -151,55 +152,47 @@ def _write(session: OutboxSession) -> None:
             session.flush()  # SQLAlchemy skips it if all changes were made in place
         stack.begin_commit()
     else:
-        _store_events(session, stack)
-
-
-def _store_events(session: OutboxSession, stack: FrameStack) -> None:
-    if stack.is_sealed:  # commit() is called again after a later listener has failed
-        return
-    if stack.is_inserting:
-        raise UnitOfWorkError(
-            "an earlier commit() was interrupted while inserting the events, so they could "
-            "be stored twice: roll back and repeat the transaction"
-        )
-    if session.outbox_work.mutations.is_active:
-        session.outbox_work.mutations.flag_all(session, stack)
-    try:
         session.outbox_work.attachment.writer.write(session, stack)
-    except OutboxStoreError as error:
-        stack.is_inserting = False
-        cause = error.__cause__
-        if error.retryable and isinstance(cause, OperationalError) and cause.connection_invalidated:
-            # Without the parameters, which contain the payloads.
-            raise InsertDisconnectedError(
-                cause.statement, None, cause.orig or cause, connection_invalidated=True
-            ) from cause
-        raise
-    finally:
-        session.outbox_work.dismiss_unstored()  # if the commit fails, its error says so
-    if session.outbox_engine is not None and stack.stored:
-        warn_if_shared(session.outbox_engine, session.outbox_work.attachment.table)
 
 
 def _end(session: OutboxSession, transaction: SessionTransaction) -> None:
     work = session.outbox_work
-    is_rolled_back = work.stack is not None and not work.stack.is_committed
-    stack = work.end(transaction)
+    stack = work.stack
     if stack is None:
-        if work.stack is not None and transaction.nested:
-            if is_rolled_back and (ownership := work.ownership_for(session)):
-                ownership.roll_back_savepoint()
-            work.mutations.end_savepoint(session, transaction, is_rolled_back=is_rolled_back)
-            if is_rolled_back:
-                keep_loaded_versions(work.stack)
-        if work.stack is not None and work.stack.resume_commit():
-            _store_events(session, work.stack)
         return
-    track_end(stack)
-    if not stack.is_committed:
-        stack.drop_events()
     writer = work.attachment.writer
-    work.when_ended(lambda: writer.finish(stack))
+    if len(stack.frames) > 1 or transaction is not stack.frames[0].transaction:
+        # Only a savepoint has ended, or the subtransaction of a flush.
+        if transaction.nested:
+            _end_savepoint(session, stack, transaction)
+        if stack.resume_commit():
+            writer.write(session, stack)
+        return
+    is_committed = stack.phase is CommitPhase.COMMITTED
+    if is_committed:
+        work.committed = stack.parts[CommitResult].stored
+    work.end_transaction(stack)
+    track_end(stack)
+    if not is_committed:
+        stack.drop_events()
+    work.session_parts[EndCallbacks].run(functools.partial(writer.finish, stack))
+
+
+def _end_savepoint(
+    session: OutboxSession, stack: FrameStack, savepoint: SessionTransaction
+) -> None:
+    work = session.outbox_work
+    frame = stack.top
+    is_rolled_back = not frame.is_released
+    if frame.transaction is savepoint:  # a failing listener may have hidden its beginning
+        stack.pop()
+        if is_rolled_back:
+            expire_reread(session, frame)
+    if is_rolled_back and (ownership := work.ownership_for(session)):
+        ownership.roll_back_savepoint()
+    work.mutations.end_savepoint(session, savepoint, is_rolled_back=is_rolled_back)
+    if is_rolled_back:
+        keep_loaded_versions(stack)
 
 
 def _begin(session: OutboxSession, transaction: SessionTransaction) -> None:
@@ -220,13 +213,13 @@ def _after_flush(session: OutboxSession, _context: object) -> None:
         stack.has_flushed = True
         if session.outbox_work.has_invariants:
             note_written_columns(session, stack)
-        if not stack.is_touched:  # during a commit, the writer updates it
+        if stack.phase is not CommitPhase.FLUSHING:  # during a commit, the writer updates it
             stack.update_status()
 
 
 def _attach(session: OutboxSession, instance: object) -> None:
-    if session.outbox_work.has_unit:
-        session.outbox_work.note_attached(instance)
+    if session.outbox_work.protection.has_unit:
+        session.outbox_work.earlier_changes.note_attached(instance)
     session.outbox_work.enter(session, instance)
 
 
@@ -234,11 +227,10 @@ def _become_new(session: OutboxSession, instance: object) -> None:
     if session.outbox_work.mutations.is_active:
         session.outbox_work.mutations.leave(instance)
     if isinstance(instance, AggregateRoot):
-        work, state = session.outbox_work, instance_state(instance)
-        work.become_new(instance)
+        work = session.outbox_work
+        work.note_transient(instance)
         drop_hook_events(work, instance)
-        if work.versions_before and state in work.versions_before:
-            restore_version(instance, work.versions_before.pop(state))
+        restore_version(work, instance)
 
 
 def _note_commit(session: OutboxSession) -> None:

@@ -1,6 +1,7 @@
 """What a session's transaction changes in the timer and saga tables."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import Self
 
 import attrs
 import sqlalchemy as sa
@@ -18,6 +19,23 @@ from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.pins import Pin
 from pragmatic_ddd_sqlalchemy.timers.store import TimerRows
+
+
+@attrs.define(eq=False)
+class DeletedOwners:
+    """The aggregates that one transaction or savepoint has deleted, which may own timers.
+
+    Attributes:
+        removals: For each of them, the changes that cancel its timers.
+        successors: The sagas that were added after a removal. This keeps them in the identity map.
+    """
+
+    removals: dict[State, list[TimerChange]] = attrs.field(factory=dict)
+    successors: list[AggregateRoot] = attrs.field(factory=list)
+
+    def absorb(self, released: Self) -> None:
+        self.removals |= released.removals
+        self.successors += released.successors
 
 
 def removals_of(aggregate: AggregateRoot) -> list[TimerChange]:

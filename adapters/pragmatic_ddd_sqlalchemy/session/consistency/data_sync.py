@@ -7,14 +7,16 @@ hook itself, because the hook may make the only change, and the flush then skips
 import contextlib
 from collections.abc import Iterator
 
+import attrs
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
+from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
-from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import Identity, State
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots, has_changed_column
 from pragmatic_ddd_sqlalchemy.session.tracking.aggregates import has_hook
@@ -22,21 +24,39 @@ from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.tracking.work import SessionWork
 
 
+@attrs.define(eq=False)
+class HookCalls:
+    """What decides the calls of hooks in one transaction, and what they have raised.
+
+    Attributes:
+        synced: The aggregates whose hook has already been called for their next write.
+        events: The events that hooks have raised.
+        touched_for_children: The roots that the next flush writes only because of their children.
+        changed_by_unit: In a handler, the parents of the children that a unit of work has changed.
+    """
+
+    synced: set[State] = attrs.field(factory=set)
+    events: dict[State, list[object]] = attrs.field(factory=dict)
+    touched_for_children: set[State] = attrs.field(factory=set)
+    changed_by_unit: set[Identity | None] = attrs.field(factory=set)
+
+
 def sync_before_write(session: Session, aggregate: AggregateRoot) -> None:
     """Call the hook of an aggregate that the caller is about to save."""
     if not (isinstance(session, OutboxSession) and has_hook(aggregate)):
         aggregate.trigger_data_sync_hook()
         return
-    work, state = session.outbox_work, instance_state(aggregate)
-    work.synced.add(state)  # a query in the hook may flush
+    work = session.outbox_work
+    state = instance_state(aggregate)
+    work.transaction_parts[HookCalls].synced.add(state)  # a query in the hook may flush
     try:
         # An INSERT needs the fields that the hook derives.
         with session.no_autoflush if state.pending else contextlib.nullcontext():
             _call(work, aggregate)
     except BaseException:
-        work.synced.discard(state)
+        work.transaction_parts[HookCalls].synced.discard(state)
         raise
-    work.synced.add(state)
+    work.transaction_parts[HookCalls].synced.add(state)
 
 
 def sync_before_delete(session: Session, aggregate: AggregateRoot) -> None:
@@ -60,35 +80,40 @@ def sync_registered(session: OutboxSession, aggregate: AggregateRoot) -> None:
 
 def sync_before_flush(session: OutboxSession, found: ChangedRoots) -> None:
     """Call the hooks of the aggregates that the flush inserts, updates or deletes."""
-    work, deleted = session.outbox_work, session.deleted
+    work = session.outbox_work
+    calls = work.transaction_parts[HookCalls]
+    deleted = session.deleted
     stack = work.stack or FrameStack()
     written = [*session.new, *deleted, *_updated(session, stack, found)]
     for state, one in {instance_state(one): one for one in written if has_hook(one)}.items():
-        if state in work.synced:
-            work.synced.remove(state)
+        if state in calls.synced:
+            calls.synced.remove(state)
         elif one in deleted:
             with _without_new_children(session, one):
                 _call(work, one)
-        elif work.has_handler and _has_only_session_changes_to_children(stack, state, one):
+        elif work.protection.has_handler and _has_only_session_changes_to_children(
+            calls, state, one
+        ):
             _call_without_events(work, one)
         elif one in session:
             _call(work, one)
-    stack.touched_for_children.clear()
+    calls.touched_for_children.clear()
 
 
 def drop_hook_events(work: SessionWork, aggregate: AggregateRoot) -> None:
     """Drop the events of a new aggregate's hook after a rollback. A retry raises them again."""
-    raised = {id(one) for one in work.hook_events.pop(instance_state(aggregate), ())}
+    calls = work.transaction_parts[HookCalls]
+    raised = {id(event) for event in calls.events.pop(instance_state(aggregate), ())}
     if raised:
         events = aggregate.triggered_events
-        events.reset(tuple(one for one in events.mark() if id(one) not in raised))
+        events.reset(tuple(event for event in events.mark() if id(event) not in raised))
 
 
 def _updated(session: OutboxSession, stack: FrameStack, found: ChangedRoots) -> Iterator[object]:
     """Yield the stored aggregates that need their hook in this flush, some more than once."""
     for one in session.dirty:
         if has_hook(one) and is_due(state := instance_state(one)):
-            if state in stack.top.changed_roots and stack.write_of(state) is None:
+            if state in stack.top.parts[RootChanges].to_write and stack.write_of(state) is None:
                 touch(one)  # a write at the commit would call the hook again
             yield one
     for state, pin in stack.unwritten.items():
@@ -96,7 +121,7 @@ def _updated(session: OutboxSession, stack: FrameStack, found: ChangedRoots) -> 
             yield pin.aggregate
     for state, root in found.roots.items():
         is_written_later = version_key(state.mapper) is not None and not stack.write_of(state)
-        is_locked = session.outbox_work.held is not None or has_invariants(root)
+        is_locked = session.outbox_work.protection.is_on or has_invariants(root)
         if not is_written_later and (is_locked or state in stack.pins):
             yield root
 
@@ -108,16 +133,17 @@ def _call(work: SessionWork, aggregate: AggregateRoot) -> None:
     if work.mutations.is_active:
         work.mutations.flag_after_hook(aggregate)
     if len(events) > count:
-        work.hook_events.setdefault(instance_state(aggregate), []).extend(events.mark()[count:])
+        calls = work.transaction_parts[HookCalls]
+        calls.events.setdefault(instance_state(aggregate), []).extend(events.mark()[count:])
 
 
 def _has_only_session_changes_to_children(
-    stack: FrameStack, state: State, root: AggregateRoot
+    calls: HookCalls, state: State, root: AggregateRoot
 ) -> bool:
     """Return whether only a root's children have changed, and not through a unit of work."""
-    if not state.persistent or root.triggered_events or state.key in stack.changed_by_unit:
+    if not state.persistent or root.triggered_events or state.key in calls.changed_by_unit:
         return False
-    return state in stack.touched_for_children or not (state.modified and is_due(state))
+    return state in calls.touched_for_children or not (state.modified and is_due(state))
 
 
 def _call_without_events(work: SessionWork, root: AggregateRoot) -> None:

@@ -23,6 +23,7 @@ from pragmatic_ddd.domain.invariants import check_invariants, has_invariants
 from pragmatic_ddd.errors import BrokenRuleAggregateError
 from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import sync_before_write
 from pragmatic_ddd_sqlalchemy.session.consistency.rereading import reread_children
+from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges
 from pragmatic_ddd_sqlalchemy.session.consistency.root_locks import (
     load_changed_roots,
     note_changed_roots,
@@ -53,7 +54,8 @@ def prepare_check(session: Session, stack: FrameStack, resynced: set[object]) ->
     _reload_expunged(session, stack)
     if _touch_unwritten(session, stack):
         return False
-    roots = {state: root for state, root in stack.top.to_check.items() if state.persistent}
+    to_check = stack.top.parts[RootChanges].to_check
+    roots = {state: root for state, root in to_check.items() if state.persistent}
     with session.no_autoflush:
         stale = reread_children(session, stack, roots)
         to_sync = [state for state in stale if has_hook(roots[state]) and state not in resynced]
@@ -63,8 +65,10 @@ def prepare_check(session: Session, stack: FrameStack, resynced: set[object]) ->
     return not to_sync
 
 
-def check_commit(stack: FrameStack) -> None:
+def check_invariants_at_commit(stack: FrameStack) -> None:
     """Reject this and every later commit of the transaction if an invariant is broken."""
+    if not stack.top.parts[RootChanges].to_check and stack.unmapped is None:
+        return
     try:
         _check_frame(stack)
     except BrokenRuleAggregateError as error:
@@ -137,7 +141,8 @@ def _check_frame(stack: FrameStack) -> None:
 
 
 def _changed_in_frame(stack: FrameStack) -> list[AggregateRoot]:
-    mapped = [root for state, root in stack.top.to_check.items() if state.persistent]
+    to_check = stack.top.parts[RootChanges].to_check
+    mapped = [root for state, root in to_check.items() if state.persistent]
     return mapped if stack.unmapped is None else mapped + stack.unmapped.to_check()
 
 
@@ -162,7 +167,7 @@ def _touch_unwritten(session: Session, stack: FrameStack) -> bool:
     deleted = session.deleted
     unwritten = [
         root
-        for state, root in stack.top.to_check.items()
+        for state, root in stack.top.parts[RootChanges].to_check.items()
         if state.persistent and root not in deleted and stack.write_of(state) is None
     ]
     with session.no_autoflush:  # this may load a version
@@ -173,7 +178,7 @@ def _touch_unwritten(session: Session, stack: FrameStack) -> bool:
 
 def _reload_expunged(session: Session, stack: FrameStack) -> None:
     """Replace the roots that have left the session, because their flushed changes remain."""
-    to_check = stack.top.to_check
+    to_check = stack.top.parts[RootChanges].to_check
     for state in list(to_check):
         if state.session is session or state.was_deleted or state.key is None:
             continue

@@ -11,7 +11,7 @@ run in the application's session, so its binds and global filters apply.
 import functools
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session, aliased, attributes
@@ -19,6 +19,7 @@ from sqlalchemy.sql import visitors
 
 from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import Comparison, compare, fingerprint
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.frames import Frame
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
@@ -33,6 +34,17 @@ _StoredChild = tuple[object, Mapping[str, object]]  # the session's instance, an
 _PARENT_KEYS = "pragmatic_ddd_parent_keys"
 
 
+class _WrittenColumns(dict[State, set[str]]):
+    """The attributes that a transaction's flushes have written, for objects under invariants."""
+
+
+class _RereadRelationships(list[tuple[State, str]]):
+    """The relationships that a transaction or savepoint has set to their stored members."""
+
+    def absorb(self, released: Self) -> None:
+        self.extend(released)
+
+
 def note_written_columns(session: Session, stack: FrameStack) -> None:
     """Record what a flush has written, so that a value that was rounded does not look stale."""
     for instance in (*session.new, *session.dirty):
@@ -40,7 +52,7 @@ def note_written_columns(session: Session, stack: FrameStack) -> None:
         if is_under_invariants(cls):
             state: State = attributes.instance_state(instance)
             names = state.dict if state.key is None else state.committed_state
-            stack.written_columns.setdefault(state, set()).update(names)
+            stack.parts[_WrittenColumns].setdefault(state, set()).update(names)
 
 
 def reread_children(session: Session, stack: FrameStack, roots: Iterable[State]) -> set[State]:
@@ -66,6 +78,13 @@ def reread_children(session: Session, stack: FrameStack, roots: Iterable[State])
                         root_of[state] = root_of[parent]
                         level.append(state)
     return stale
+
+
+def expire_reread(session: Session, rolled_back: Frame) -> None:
+    """Undo a savepoint's rereading. SQLAlchemy expires only the objects that were modified."""
+    for state, name in rolled_back.parts[_RereadRelationships]:
+        if state.persistent and (parent := state.obj()) is not None:
+            Session.expire(session, parent, [name])  # keeps its events
 
 
 def _relationships_to_read(parent: State) -> Iterator[Relationship]:
@@ -149,13 +168,13 @@ def _update_members(
             return False
     value = children if relationship.uselist else next(iter(children), None)
     attributes.set_committed_value(parent.obj(), name, value)
-    stack.top.reread.append((parent, name))
+    stack.top.parts[_RereadRelationships].append((parent, name))
     return was_loaded
 
 
 def _suspect_columns(stack: FrameStack, child: State, stored: Mapping[str, object]) -> list[str]:
     """Return the columns that differ, or that the query did not select, such as a subclass's."""
-    written = stack.written_columns.get(child, ())
+    written = stack.parts[_WrittenColumns].get(child, ())
     return [
         name
         for name, column in _table_columns(child.mapper).items()

@@ -10,7 +10,8 @@ from sqlalchemy.orm import Session, attributes, class_mapper, object_mapper
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.invariants import has_invariants
-from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import is_due
+from pragmatic_ddd_sqlalchemy.session.consistency.data_sync import HookCalls, is_due
+from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import touch, version_key
 from pragmatic_ddd_sqlalchemy.session.ownership.rows.catalog import cascaded_tables
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
@@ -19,24 +20,26 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots, ro
 
 def note_changed_roots(stack: FrameStack, found: ChangedRoots) -> None:
     """Record the versioned roots that still need a write, with the version that was loaded."""
-    frame = stack.top
-    frame.unloaded_parents |= found.unloaded
+    changes = stack.top.parts[RootChanges]
+    changes.unloaded_parents |= found.unloaded
     for state, root in found.roots.items():
         if has_invariants(root):
-            frame.to_check[state] = root
+            changes.to_check[state] = root
         key = version_key(state.mapper)
         if key is not None and stack.write_of(state) is None:
-            frame.changed_roots.setdefault(state, (root, state.dict.get(key)))
+            changes.to_write.setdefault(state, (root, state.dict.get(key)))
 
 
 def note_changed_by_unit(stack: FrameStack, found: ChangedRoots) -> None:
     """Record that a unit of work has changed the children, so the hooks can raise events."""
-    stack.changed_by_unit.update(found.unloaded, (state.key for state in found.roots))
+    stack.parts[HookCalls].changed_by_unit.update(
+        found.unloaded, (state.key for state in found.roots)
+    )
 
 
 def touch_changed_roots(session: Session, stack: FrameStack) -> None:
     """Make the next flush write the recorded roots. No savepoint may be open."""
-    changed = stack.top.changed_roots
+    changed = stack.top.parts[RootChanges].to_write
     if not changed:
         return
     deleted = session.deleted
@@ -60,9 +63,11 @@ def touch_before_cascade(session: Session, stack: FrameStack) -> None:
         return
     changed = ChangedRoots(session)
     for frame in stack.frames:
-        for root, _ in frame.changed_roots.values():
+        for root, _ in frame.parts[RootChanges].to_write.values():
             changed.add(root)
-        for identity in frame.unloaded_parents:  # a query may have loaded them since
+        for identity in frame.parts[
+            RootChanges
+        ].unloaded_parents:  # a query may have loaded them since
             parent: object = session.identity_map.get(identity)
             if parent is not None:
                 changed.add(parent)
@@ -76,7 +81,7 @@ def touch_for_children(stack: FrameStack, root: AggregateRoot) -> None:
     """Make the next flush write a root, and record whether its children are the only reason."""
     state = attributes.instance_state(root)
     if not (state.modified and is_due(state)):
-        stack.touched_for_children.add(state)
+        stack.parts[HookCalls].touched_for_children.add(state)
     touch(root)
 
 
@@ -85,7 +90,7 @@ def load_changed_roots(session: Session, stack: FrameStack) -> None:
 
     Call this after a flush, so that eagerly loaded collections include the changes.
     """
-    unloaded = stack.top.unloaded_parents
+    unloaded = stack.top.parts[RootChanges].unloaded_parents
     while unloaded:
         (kind, key, token), _ = unloaded.popitem()
         if _is_unversioned_root(kind):
@@ -95,7 +100,7 @@ def load_changed_roots(session: Session, stack: FrameStack) -> None:
             found = ChangedRoots(session)
             found.add(parent)
             note_changed_roots(stack, found)
-            if (kind, key, token) in stack.changed_by_unit:
+            if (kind, key, token) in stack.parts[HookCalls].changed_by_unit:
                 note_changed_by_unit(stack, found)
 
 
@@ -105,7 +110,7 @@ def keep_loaded_versions(stack: FrameStack) -> None:
     A reloaded version could be that of a concurrent change, which would then go unnoticed.
     """
     for frame in stack.frames:
-        for state, (root, version) in frame.changed_roots.items():
+        for state, (root, version) in frame.parts[RootChanges].to_write.items():
             key = version_key(state.mapper)
             is_expired = key in state.expired_attributes and version is not None
             if key is not None and is_expired and stack.write_of(state) is None:

@@ -21,7 +21,7 @@ from pragmatic_ddd_sqlalchemy.connections.pools import second_connection
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.session.consistency.versioning import version_key
 from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
-from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import Identity, State
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     Relationship,
@@ -33,6 +33,10 @@ from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 _default_session: ContextVar[Session | None] = ContextVar("default_session", default=None)
+
+
+class StoredStates(dict[Identity, AggregateRoot]):
+    """The results of ``stored_state`` in one transaction or joined command."""
 
 
 def stored_state(aggregate: AggregateT) -> AggregateT | None:
@@ -73,11 +77,12 @@ def stored_state(aggregate: AggregateT) -> AggregateT | None:
         original = session.identity_map.get(state.key, aggregate)  # a dry run checks a copy
         if stack.has_inserted(attributes.instance_state(original)):
             return None
-        if state.key not in stack.stored_states:
+        known = stack.parts[StoredStates]
+        if state.key not in known:
             with _before_flush(stack, bind, connection) as unchanged:
                 stored = _load(unchanged, state)
-            stack.stored_states[state.key] = _checked(stack, state, stored)
-    return cast("AggregateT", stack.stored_states[state.key])
+            known[state.key] = _checked(stack, state, stored)
+    return cast("AggregateT", known[state.key])
 
 
 @contextlib.contextmanager

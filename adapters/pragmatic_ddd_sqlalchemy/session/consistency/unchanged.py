@@ -3,7 +3,8 @@
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd_sqlalchemy.session.consistency.versioning import version_key
+from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges
+from pragmatic_ddd_sqlalchemy.session.consistency.versioning import EarlierVersions, version_key
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import loaded_parts
@@ -45,8 +46,9 @@ def _changed_objects(session: OutboxSession, stack: FrameStack) -> set[State]:
     changed: set[State] = set(stack.pins)
     changed.update(map(instance_state, [*session.new, *session.dirty, *session.deleted]))
     for frame in stack.frames:
-        changed.update(frame.writes, frame.changed_roots)
-        for identity in (*frame.unloaded_parents, *frame.loaded_versions):
+        roots = frame.parts[RootChanges]
+        changed.update(frame.writes, roots.to_write)
+        for identity in (*roots.unloaded_parents, *frame.parts[EarlierVersions].loaded):
             parent: object = session.identity_map.get(identity)
             if parent is not None:  # it was loaded after the flush
                 changed.add(instance_state(parent))

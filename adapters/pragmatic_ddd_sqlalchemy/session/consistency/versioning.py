@@ -6,7 +6,8 @@ SQLAlchemy does not update the root's row if nothing, or only a child, has chang
 
 import functools
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, cast
+from typing import Any, Self, cast
+from weakref import WeakKeyDictionary
 
 import attrs
 from sqlalchemy import Column, Connection, Select, select, update
@@ -28,7 +29,8 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import MapperEvent, add_listener
 from pragmatic_ddd_sqlalchemy.session.consistency.rereading import forget_queries
-from pragmatic_ddd_sqlalchemy.session.state.aliases import State
+from pragmatic_ddd_sqlalchemy.session.consistency.root_changes import RootChanges
+from pragmatic_ddd_sqlalchemy.session.state.aliases import Identity, State
 from pragmatic_ddd_sqlalchemy.session.state.frames import Write
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
@@ -42,6 +44,39 @@ from pragmatic_ddd_sqlalchemy.session.tracking.work import SessionWork
 AnyMapper = Mapper[Any]
 
 _ABSENT = object()
+
+
+@attrs.define(eq=False)
+class EarlierVersions:
+    """The versions that the writes of one transaction or savepoint have replaced.
+
+    Attributes:
+        loaded: For each updated root's identity, its version before these writes.
+        removed: For each deleted root's identity, the version of its deletion.
+    """
+
+    loaded: dict[Identity, object] = attrs.field(factory=dict)
+    removed: dict[object, object] = attrs.field(factory=dict)
+
+    def absorb(self, released: Self) -> None:
+        for identity, version in released.loaded.items():
+            self.loaded.setdefault(identity, version)
+        self.removed |= released.removed
+
+
+@attrs.define(eq=False)
+class StartedSaga:
+    """The saga that a starting event has created, whose instance is recorded already."""
+
+    saga: Saga | None = None
+
+
+class _VersionsBeforeInsert(WeakKeyDictionary[State, object]):
+    """The versions that new aggregates get back if their INSERT is rolled back."""
+
+
+class _VersionsBeforeUpdate(dict[State, object]):
+    """The versions of the aggregates whose UPDATE is running."""
 
 
 @functools.cache
@@ -97,12 +132,14 @@ def version_of(aggregate: AggregateRoot, state: State, write: Write | None) -> i
     return version
 
 
-def restore_version(aggregate: AggregateRoot, before: object) -> None:
-    """Restore an aggregate's version after its INSERT was rolled back."""
+def restore_version(work: SessionWork, aggregate: AggregateRoot) -> None:
+    """Restore an aggregate's version if its INSERT was rolled back."""
     state: State = attributes.instance_state(aggregate)
     key = version_key(state.mapper)
-    if key is None:
+    versions = work.transaction_parts[_VersionsBeforeInsert]
+    if key is None or state not in versions:
         return
+    before = versions.pop(state)
     if before is _ABSENT:
         state.dict.pop(key, None)
     else:
@@ -165,7 +202,9 @@ def _before_insert(mapper: AnyMapper, _: Connection, aggregate: AggregateRoot) -
     state: State = attributes.instance_state(aggregate)
     work, key = _work_of(state), version_key(mapper)
     if work is not None and key is not None:
-        work.note_version_before(state, state.dict.get(key, _ABSENT))
+        work.transaction_parts[_VersionsBeforeInsert].setdefault(
+            state, state.dict.get(key, _ABSENT)
+        )
         if not state.dict.get(key) or mapper.version_id_generator is not False:
             # Otherwise this version is written if the flush reuses the row of a deleted aggregate.
             state.dict.pop(key, None)
@@ -176,13 +215,14 @@ def _after_insert(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
     state: State = attributes.instance_state(aggregate)
     work = _work_of(state)
     if work is not None:
-        if work.stack is not None and any(frame.removed_versions for frame in work.stack.frames):
+        if work.stack is not None and any(
+            frame.parts[EarlierVersions].removed for frame in work.stack.frames
+        ):
             _continue_version(connection, work.stack, aggregate)
         version = _loaded_version(mapper, state)
-        write = _write(connection, version, aggregate)
-        work.written(state, attrs.evolve(write, is_new=True))
-        if isinstance(aggregate, Saga) and aggregate is not work.started:
-            work.attachment.writer.note_start(connection, aggregate)
+        _note_write(work, aggregate, connection, version, is_new=True)
+        if isinstance(aggregate, Saga) and aggregate is not work.session_parts[StartedSaga].saga:
+            work.attachment.writer.note_saga_start(connection, aggregate)
 
 
 def _continue_version(connection: Connection, stack: FrameStack, aggregate: AggregateRoot) -> None:
@@ -194,7 +234,7 @@ def _continue_version(connection: Connection, stack: FrameStack, aggregate: Aggr
     key = version_key(mapper)
     column = mapper.version_id_col
     identity = mapper.identity_key_from_instance(aggregate)
-    found = [frame.removed_versions.get(identity) for frame in stack.frames]
+    found = [frame.parts[EarlierVersions].removed.get(identity) for frame in stack.frames]
     versions = [version for version in found if isinstance(version, int)]
     if versions and key is not None and column is not None and not _has_no_counter(mapper):
         parts = zip(mapper.primary_key, identity[1], strict=True)
@@ -207,7 +247,7 @@ def _before_update(mapper: AnyMapper, connection: Connection, aggregate: Aggrega
     state: State = attributes.instance_state(aggregate)
     work = _work_of(state)
     if work is not None:
-        work.versions_to_update[state] = _committed_version(mapper, state)
+        work.transaction_parts[_VersionsBeforeUpdate][state] = _committed_version(mapper, state)
         if work.has_invariants and has_invariants(aggregate) and has_children(mapper):
             _check_snapshot_is_current(connection, work, state)
 
@@ -218,7 +258,7 @@ def _check_snapshot_is_current(connection: Connection, work: SessionWork, state:
     ``FOR UPDATE`` reads the latest row, so the version check passes, while the children still come
     from the transaction's snapshot. Locking them too would lock gaps, and cause deadlocks.
     """
-    loaded = work.versions_to_update[state]
+    loaded = work.transaction_parts[_VersionsBeforeUpdate][state]
     is_locked = work.stack is not None and work.stack.write_of(state) is not None
     may_differ = transactions_of(connection.dialect).locks_beyond_snapshot
     if not may_differ or is_locked or loaded is None or (query := _version_query(state)) is None:
@@ -236,13 +276,13 @@ def _after_update(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
     state: State = attributes.instance_state(aggregate)
     work = _work_of(state)
     if work is not None:
-        before = work.versions_to_update.pop(state, None)
+        before = work.transaction_parts[_VersionsBeforeUpdate].pop(state, None)
         version = _loaded_version(mapper, state)
         _check_version_not_lower(aggregate, before, version)
         if work.stack is not None and state.key is not None:
-            work.stack.frames[-1].loaded_versions.setdefault(state.key, before)
+            work.stack.frames[-1].parts[EarlierVersions].loaded.setdefault(state.key, before)
         if version != before or (_has_no_counter(mapper) and _has_net_changes(aggregate)):
-            work.written(state, _write(connection, version, aggregate))
+            _note_write(work, aggregate, connection, version)
 
 
 def _before_delete(_mapper: AnyMapper, connection: Connection, state: State) -> None:
@@ -282,18 +322,31 @@ def _after_delete(mapper: AnyMapper, connection: Connection, state: State) -> No
     if work is not None:
         version = _next(_committed_version(mapper, state))
         if work.stack is not None:
-            work.stack.top.removed_versions[state.key] = version
-        work.written(state, _write(connection, version, aggregate))
+            work.stack.top.parts[EarlierVersions].removed[state.key] = version
+        _note_write(work, aggregate, connection, version)
 
 
 def _refresh(aggregate: AggregateRoot, _: object, names: Collection[str] | None) -> None:
     work = _work_of(attributes.instance_state(aggregate))
     if work is not None:
-        work.overwritten(aggregate, names)
+        work.note_overwritten(aggregate, names)
 
 
-def _write(connection: Connection, version: object, aggregate: AggregateRoot) -> Write:
-    return Write(connection, version, len(aggregate.triggered_events))
+def _note_write(
+    work: SessionWork,
+    aggregate: AggregateRoot,
+    connection: Connection,
+    version: object,
+    *,
+    is_new: bool = False,
+) -> None:
+    stack = work.stack
+    if stack is None:
+        return
+    state: State = attributes.instance_state(aggregate)
+    stack.note_write(state, Write(connection, version, len(aggregate.triggered_events), is_new))
+    if has_invariants(aggregate):
+        stack.top.parts[RootChanges].to_check[state] = aggregate
 
 
 def _loaded_version(mapper: AnyMapper, state: State) -> object:
@@ -325,8 +378,9 @@ def _version_at_load(aggregate: AggregateRoot) -> object:
     if version_key(state.mapper) is None:  # a repository may advance a plain column
         return aggregate.version if "version" in state.mapper.column_attrs else None
     for frame in () if stack is None else stack.frames[stack.first_frame :]:
-        if state.key in frame.loaded_versions:
-            return frame.loaded_versions[state.key]
+        loaded = frame.parts[EarlierVersions].loaded
+        if state.key in loaded:
+            return loaded[state.key]
     return _committed_version(state.mapper, state)
 
 

@@ -29,7 +29,6 @@ from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import (
     take_snapshots,
 )
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
-from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import (
     ChangedRoots,
     child_classes,
@@ -132,9 +131,9 @@ class MutationTracker:
         finally:
             self.is_flushing = False
 
-    def flag_all(self, session: Session, committing: FrameStack | None = None) -> None:
-        """Flag every change, before a savepoint or a commit."""
-        self._flag(session, self._all_tracked(session), committing)
+    def flag_all(self, session: Session, written: Iterable[State] = ()) -> None:
+        """Flag every change, before a savepoint or a commit, which passes the roots it writes."""
+        self._flag(session, self._all_tracked(session), written)
 
     def flag_before_rollback(self, session: Session) -> None:
         """Flag the changes that were made outside a transaction. That begins one."""
@@ -278,18 +277,16 @@ class MutationTracker:
                     states[state] = None
         return list(states)
 
-    def _flag(
-        self, session: Session, states: list[State], committing: FrameStack | None = None
-    ) -> None:
+    def _flag(self, session: Session, states: list[State], written: Iterable[State] = ()) -> None:
         if unknown := _flag_changes(self._cache.candidates(states), may_query=True):
-            changed = self._changed_roots(session, committing)
+            changed = self._changed_roots(session, written)
             for state, names in unknown.items():
                 owners = [state, *_roots_of(session, state)]
                 if any(owner in changed or has_changed_column(owner) for owner in owners):
                     _flag_columns(state, names)
         self._with_new_events.clear()
 
-    def _changed_roots(self, session: Session, committing: FrameStack | None) -> set[State]:
+    def _changed_roots(self, session: Session, written: Iterable[State]) -> set[State]:
         """Return the roots with events or changed children, and at a commit those written."""
         found = ChangedRoots(session)
         with session.no_autoflush:
@@ -298,8 +295,7 @@ class MutationTracker:
         roots.update(
             state for state, root in self._with_new_events.items() if root.triggered_events
         )
-        if committing is not None:
-            roots.update(committing.top.writes, committing.top.changed_roots)
+        roots.update(written)
         return roots
 
 

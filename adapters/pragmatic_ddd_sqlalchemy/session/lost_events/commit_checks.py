@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 from pragmatic_ddd_sqlalchemy.session.lost_events.reports import report_unstored, strictness_of
+from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import EventStatus, FrameStack
 
 _GUARDED = "_pragmatic_ddd_guards_commits"
@@ -56,7 +57,7 @@ def track_connection(stack: FrameStack, connection: sa.Connection) -> None:
 
 def track_end(stack: FrameStack) -> None:
     """Record that a session's transaction has ended, and where it left unstored events."""
-    if not stack.is_committed and stack.is_unstored:
+    if stack.phase is not CommitPhase.COMMITTED and stack.is_unstored:
         shares = stack.shares.items()
         stack.status.left_in = [ref(root) for root, share in shares if share.is_active]
     stack.status.has_ended = True

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 from weakref import WeakValueDictionary
 
+import attrs
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd._orm import ORM_STATE
@@ -55,6 +56,23 @@ _DETACHED = (
 _watched: "WeakValueDictionary[int, _ISession | _DetachedEvents]" = WeakValueDictionary()
 
 
+@attrs.define(eq=False)
+class UnstoredEvents:
+    """What one session has raised, but may never store.
+
+    Attributes:
+        may_exist: Whether anything was raised since ``dismiss``.
+        late_names: What the open transaction has taken over from ``after_commit`` listeners.
+    """
+
+    may_exist: bool = False
+    late_names: Sequence[str] = ()
+
+    def dismiss(self) -> None:
+        """Do not report what was raised so far: it is stored, reported or discarded on purpose."""
+        self.may_exist = False
+
+
 class ISessionWork(Protocol):
     """The members of ``SessionWork``, which depends on this module."""
 
@@ -62,10 +80,7 @@ class ISessionWork(Protocol):
     waiting: dict[State, AggregateRoot]
     waiting_records: list[OutboxMessage | TimerChange]
     committed: Sequence[StoredMessage] | None
-    late_names: Sequence[str]
-    may_have_unstored: bool
-
-    def dismiss_unstored(self) -> None: ...
+    unstored_events: UnstoredEvents
 
 
 class _ISession(Protocol):
@@ -105,7 +120,7 @@ def report_close(session: _ISession) -> None:
         else:
             lost.append(aggregate)
     warn_unstored(_names(work, lost), f"{_CLOSED}: {_advice(work)}")
-    work.late_names = ()  # the warning has included them
+    work.unstored_events.late_names = ()  # the warning has included them
 
 
 def late_names(session: _ISession) -> list[str]:
@@ -113,7 +128,7 @@ def late_names(session: _ISession) -> list[str]:
     work = session.outbox_work
     # Without autobegin, everything that is raised between two transactions waits.
     is_late = work.committed is not None and session.autobegin
-    if not (is_late and work.may_have_unstored and _is_reportable(session)):
+    if not (is_late and work.unstored_events.may_exist and _is_reportable(session)):
         return []
     return unstored_names(work.waiting.values(), work.waiting_records)
 
@@ -126,9 +141,9 @@ def report_late(names: Iterable[str]) -> None:
 def report_abandoned(session: _ISession) -> None:
     """Report what a session that can no longer be used has not stored."""
     work = session.outbox_work
-    if work.may_have_unstored and _is_reportable(session):
+    if work.unstored_events.may_exist and _is_reportable(session):
         warn_unstored(_names(work, _aggregates(work)), f"{_ABANDONED}: {_advice(work)}")
-    work.dismiss_unstored()
+    work.unstored_events.dismiss()
 
 
 def report_unit_of_work(session: _ISession, registered: Iterable[AggregateRoot]) -> None:
@@ -163,7 +178,7 @@ def dismiss_all() -> None:
         if isinstance(owner, _DetachedEvents):
             owner.is_dismissed = True
         elif owner is not None:
-            owner.outbox_work.dismiss_unstored()
+            owner.outbox_work.unstored_events.dismiss()
 
 
 class _DetachedEvents:

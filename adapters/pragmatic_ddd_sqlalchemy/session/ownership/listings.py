@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from typing import Self
 
 import attrs
 from sqlalchemy.orm import Session
@@ -19,7 +20,7 @@ Link = tuple[State, Relationship]  # a child, and the relationship through which
 
 
 @attrs.define(eq=False)
-class Claim:
+class Listing:
     """The parents that have listed one child in one relationship. Some may no longer list it.
 
     Attributes:
@@ -43,17 +44,34 @@ class Claim:
         self.was_received = True
 
 
+@attrs.define(eq=False)
+class ChangedLists:
+    """The lists of children that the flushes of one transaction or savepoint have written.
+
+    Attributes:
+        lists: Each list with its parent, which this keeps alive.
+        rejection: Why they cannot be committed, if a flush has found a reason.
+    """
+
+    lists: dict[ListOfParent, object] = attrs.field(factory=dict)
+    rejection: UnitOfWorkError | None = None
+
+    def absorb(self, released: Self) -> None:
+        self.lists |= released.lists
+        self.rejection = self.rejection or released.rejection
+
+
 @attrs.frozen(eq=False)
 class Decision:
     """The check of the lists at a commit, or at the end of a joined command. It follows a flush.
 
     Attributes:
         session: The session.
-        claims: The claims of the transaction.
+        listings: The listings of the transaction.
     """
 
     session: Session
-    claims: dict[Link, Claim]
+    listings: dict[Link, Listing]
     _members: dict[ListOfParent, Collection[State]] = attrs.field(factory=dict)
 
     def leave_one_parent(self, lists: Iterable[ListOfParent]) -> bool:
@@ -84,15 +102,15 @@ class Decision:
 
     def _move_of(self, child: State, relationship: Relationship) -> tuple[object, object] | None:
         """Return the parent that loses a child and the one that keeps it, if two list it."""
-        claim = self.claims.get((child, relationship))
-        if claim is None or len(claim.parents) <= 1 or not child.persistent:
+        listing = self.listings.get((child, relationship))
+        if listing is None or len(listing.parents) <= 1 or not child.persistent:
             return None
         holders = [
             parent
-            for parent in claim.parents
+            for parent in listing.parents
             if child in self._listed_by(instance_state(parent), relationship)
         ]
-        new_parents = [parent for parent in holders if parent is not claim.origin]
+        new_parents = [parent for parent in holders if parent is not listing.origin]
         if len(new_parents) > 1:
             paths = " and ".join(_path(parent, relationship) for parent in new_parents[:2])
             name = child.class_.__name__

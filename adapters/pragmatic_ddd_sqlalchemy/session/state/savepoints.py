@@ -9,25 +9,24 @@ The outermost transaction and each open savepoint have a frame on a stack::
 The stack is dropped when the outermost transaction ends, so nothing leaks into the next one.
 """
 
-import datetime as dt
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from weakref import ref
 
 import attrs
 from sqlalchemy import Connection, RootTransaction, Transaction
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd._orm import ORM_STATE
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
-from pragmatic_ddd.domain.invariants import has_invariants
 from pragmatic_ddd.domain.pending import forget_operations, pull_broken_rules, withhold_from_copies
 from pragmatic_ddd.domain.triggered_events import EventsMark, PendingItem
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError
-from pragmatic_ddd.ports import Reservation, StoredMessage
-from pragmatic_ddd_sqlalchemy.session.state.aliases import Identity, State
+from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.frames import Frame, Write
+from pragmatic_ddd_sqlalchemy.session.state.parts import Parts
+from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
 from pragmatic_ddd_sqlalchemy.session.state.pins import Pin
 from pragmatic_ddd_sqlalchemy.session.state.unmapped import UnmappedAggregates
 
@@ -50,6 +49,21 @@ class EventStatus:
 
 
 @attrs.define(eq=False)
+class OutboxConnection:
+    """Where a transaction writes its outbox rows.
+
+    Attributes:
+        connection: The connection, once it is known.
+        checked: The aggregates that are known to use the same connection.
+        is_joined: Whether the session is bound to a connection, whose owner commits.
+    """
+
+    connection: Connection | None = None
+    checked: set[State] = attrs.field(factory=set)
+    is_joined: bool = False
+
+
+@attrs.define(eq=False)
 class FrameStack:
     """The outermost transaction of a session and its open savepoints.
 
@@ -57,34 +71,20 @@ class FrameStack:
         frames: The frames, outermost first.
         pins: Aggregates that have collected events, operations or broken rules.
         unmapped: The aggregates that hand-written repositories store, if there are any.
-        returned: The aggregates that a command returns, which the commit loads completely.
         unwritten: Pinned aggregates that still need a versioned write.
         unflushed: The pins that have collected events since the last flush.
         annotated: The aggregates that may have operations or broken rules. A joined command visits
             only these, and not those of all earlier commands.
-        connection: The connection for the outbox rows, once it is known.
-        checked: Aggregates that are known to use the same connection.
+        phase: How far the outermost commit has come.
         commits_begun: The stack depth of each unfinished commit that began with savepoints open.
-        is_committed: Whether the innermost transaction has just been committed or released.
-        is_touched: Whether the unwritten aggregates are already marked for the next flush.
-        is_inserting: Whether the INSERT of the events has begun and was not rejected.
-        is_sealed: Whether the events have been written to the outbox.
         rule_error: The error for broken rules. Once it is set, only a rollback is possible.
-        stored: The rows written to the outbox.
-        reservation: The eager publisher's reservation for those rows.
-        timer_due_in: The time until the first timer that it has set is due.
-        remember_subscriptions: The result of ``IJobSubscribers.register``.
-        is_joined: Whether the session is bound to a connection, whose owner commits.
         shares: For each connection's root transaction, the transaction that a rollback of the
             session ends.
         status: The status that commit checks use if the session is garbage collected.
         has_flushed: Whether the session has flushed any change.
-        stored_states: The results of ``stored_state``.
-        touched_for_children: The roots that the next flush writes only because of their children.
-        changed_by_unit: In a handler, the parents of the children that a unit of work has changed.
-        written_columns: The attributes that flushes have written, for objects under invariants.
         first_frame: The index of the frame where the current unit of work began. In a joined one,
-            ``has_inserted``, ``has_flushed`` and ``stored_states`` ignore what happened before.
+            ``has_inserted``, ``has_flushed`` and ``stored_state`` ignore what happened before.
+        parts: What other modules record per transaction.
     """
 
     frames: list[Frame] = attrs.field(factory=list)
@@ -93,28 +93,19 @@ class FrameStack:
     unflushed: set[Pin] = attrs.field(factory=set)
     annotated: set[State] = attrs.field(factory=set)
     unmapped: UnmappedAggregates | None = None
-    returned: Sequence[AggregateRoot] = ()
-    connection: Connection | None = None
-    checked: set[State] = attrs.field(factory=set)
+    phase: CommitPhase = CommitPhase.OPEN
     commits_begun: list[int] = attrs.field(factory=list)
-    is_committed: bool = False
-    is_touched: bool = False
-    is_inserting: bool = False
-    is_sealed: bool = False
     rule_error: DomainError | None = None
-    stored: list[StoredMessage] = attrs.field(factory=list)
-    reservation: Reservation | None = None
-    timer_due_in: dt.timedelta | None = None
-    remember_subscriptions: Callable[[], None] | None = None
-    is_joined: bool = False
     shares: dict[RootTransaction, Transaction] = attrs.field(factory=dict)
     status: EventStatus = attrs.field(factory=EventStatus)
     has_flushed: bool = False
-    stored_states: dict[Identity, AggregateRoot] = attrs.field(factory=dict)
-    touched_for_children: set[State] = attrs.field(factory=set)
-    changed_by_unit: set[Identity | None] = attrs.field(factory=set)
-    written_columns: dict[State, set[str]] = attrs.field(factory=dict)
     first_frame: int = 0
+    parts: Parts = attrs.field(factory=Parts)
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether the events have been written to the outbox, committed or not."""
+        return self.phase is CommitPhase.SEALED or self.phase is CommitPhase.COMMITTED
 
     @property
     def is_unstored(self) -> bool:
@@ -158,14 +149,13 @@ class FrameStack:
     def pop(self) -> None:
         """End the innermost savepoint: merge its frame if it was released, otherwise undo it."""
         frame = self.frames.pop()
-        if self.is_committed:
+        if frame.is_released:
             self.top.absorb(frame)
             if self.unmapped is not None:
                 self.unmapped.release_savepoint()
         else:
             self._undo(frame)
             self.commits_begun = [n for n in self.commits_begun if n <= len(self.frames)]
-        self.is_committed = False
 
     def pin(self, aggregate: AggregateRoot, *, mark: int) -> None:
         """Keep an aggregate until the transaction ends. A rollback keeps ``mark`` events."""
@@ -174,7 +164,7 @@ class FrameStack:
         if pin is None:
             pin = self.pins[state] = Pin(aggregate)
             withhold_from_copies(
-                aggregate, functools.partial(_count_claimed, ref(self), ref(state))
+                aggregate, functools.partial(_count_to_store, ref(self), ref(state))
             )
         pin.left_with = None
         self.unflushed.add(pin)
@@ -244,11 +234,10 @@ class FrameStack:
     def note_write(self, state: State, write: Write) -> None:
         """Record a versioned write of an aggregate's row."""
         self.unwritten.pop(state, None)
-        if write.connection is not self.connection:
-            self.checked.discard(state)
+        outbox = self.parts[OutboxConnection]
+        if write.connection is not outbox.connection:
+            outbox.checked.discard(state)
         self.frames[-1].note_write(state, write)
-        if (root := state.obj()) is not None and has_invariants(root):
-            self.top.to_check[state] = root
 
     def write_of(self, state: State) -> Write | None:
         """Return the last versioned write of an aggregate in this transaction."""
@@ -279,10 +268,12 @@ class FrameStack:
 
     def note_commit(self) -> None:
         """Record a commit or release. The outermost commit clears the stored events."""
-        self.is_committed = True
         if len(self.frames) == 1:
+            self.phase = CommitPhase.COMMITTED
             self._forget_stored_events()
-        elif self.commits_begun:
+            return
+        self.top.is_released = True
+        if self.commits_begun:
             self.commits_begun.pop()
 
     def begin_commit(self) -> None:
@@ -305,7 +296,7 @@ class FrameStack:
         """
         noted = [rule for aggregate in self.aggregates for rule in pull_broken_rules(aggregate)]
         if noted:
-            self.rule_error = BrokenRuleAggregateError([one.error() for one in noted])
+            self.rule_error = BrokenRuleAggregateError([rule.error() for rule in noted])
         if self.rule_error is not None:
             raise self.rule_error
 
@@ -349,17 +340,17 @@ class FrameStack:
         for state, pin in self.pins.items():
             if not self.top.has_inserted(state):
                 pull_broken_rules(pin.aggregate)
-                _drop_first(pin.aggregate, pin.event_count)
+                pin.aggregate.triggered_events.drop_first(pin.event_count)
                 forget_operations(pin.aggregate)
 
     def _forget_stored_events(self) -> None:
         if self.unmapped is not None:
             self.unmapped.forget_stored_events()
         for pin in self.pins.values():
-            _drop_first(pin.aggregate, len(pin.built))
+            pin.aggregate.triggered_events.drop_first(len(pin.built))
             forget_operations(pin.aggregate)
         for given, count in self.top.carried.values():
-            _drop_first(given, count)
+            given.triggered_events.drop_first(count)
 
     def _keep_recorded(self, state: State, count: int) -> int:
         """Move the recorded events up behind the first ``count``; return the number of both."""
@@ -403,9 +394,6 @@ class FrameStack:
                 self.unpin(state)
         for state in frame.writes:
             self._undo_write(state)
-        for state, name in frame.reread:  # SQLAlchemy expires only the objects that were modified
-            if state.persistent and (parent := state.obj()) is not None:
-                Session.expire(frame.transaction.session, parent, [name])  # keeps its events
 
     def _undo_write(self, state: State) -> None:
         """After a rolled-back write, require a new one if the aggregate is still in the session."""
@@ -433,18 +421,14 @@ def _saved_count(pin: Pin, write: Write | None) -> int:
     return max(pin.committed_count, 0 if write is None else write.event_count)
 
 
-def _count_claimed(stack_ref: "ref[FrameStack]", state_ref: "ref[State]") -> int:
+def _count_to_store(stack_ref: "ref[FrameStack]", state_ref: "ref[State]") -> int:
     """Return how many events an open transaction will store for an aggregate it has written."""
     stack, state = stack_ref(), state_ref()
     if stack is None or state is None or stack.status.has_ended:
         return 0
-    if stack.is_committed and len(stack.frames) == 1:
+    if stack.phase is CommitPhase.COMMITTED:
         return 0
     pin = stack.pins.get(state)
     if pin is None or (stack.write_of(state) is None and not pin.left_with):
         return 0
     return pin.event_count
-
-
-def _drop_first(aggregate: AggregateRoot, count: int) -> None:
-    aggregate.triggered_events.drop_first(count)

@@ -21,7 +21,7 @@ from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import loaded_parts
 from pragmatic_ddd_sqlalchemy.session.structure.loading import loaded_relationship
 from pragmatic_ddd_sqlalchemy.session.tracking.aggregates import describe, has_events
-from pragmatic_ddd_sqlalchemy.session.tracking.merging import check_mergeable
+from pragmatic_ddd_sqlalchemy.session.tracking.merging import carry_events, check_mergeable
 from pragmatic_ddd_sqlalchemy.session.tracking.work import TrackedSession
 
 T = TypeVar("T")
@@ -171,21 +171,21 @@ class OutboxSession(TrackedSession):
 
     def invalidate(self) -> None:
         """Close the session after an error, so without a warning."""
-        self.outbox_work.dismiss_unstored()
+        self.outbox_work.unstored_events.dismiss()
         super().invalidate()
 
     def __del__(self) -> None:
         if inherited := getattr(super(), "__del__", None):
             inherited()
         work = vars(self).get("outbox_work")
-        if work is not None and work.may_have_unstored:
+        if work is not None and work.unstored_events.may_exist:
             unstored.report_abandoned(self)
 
     def _before_close(self) -> None:
         work = vars(self).get("outbox_work")  # an unused session has none yet
-        if work is not None and work.may_have_unstored:
+        if work is not None and work.unstored_events.may_exist:
             unstored.report_close(self)
-            work.dismiss_unstored()
+            work.unstored_events.dismiss()
 
     def expunge(self, instance: object) -> None:
         """Expunge an instance. If it is new, its stored children stay in the transaction."""
@@ -198,7 +198,7 @@ class OutboxSession(TrackedSession):
         self.outbox_work.mutations.before_discarding(instance)
         names = None if attribute_names is None else list(attribute_names)
         if isinstance(instance, AggregateRoot):
-            self.outbox_work.discard(instance, names)
+            self.outbox_work.note_discarding(instance, names)
         super().expire(instance, names)
         self.outbox_work.note_unloading()
 
@@ -207,7 +207,7 @@ class OutboxSession(TrackedSession):
         self.outbox_work.mutations.before_discarding()
         for instance in list(self.identity_map.values()):
             if isinstance(instance, AggregateRoot):
-                self.outbox_work.discard(instance, None)
+                self.outbox_work.note_discarding(instance, None)
         super().expire_all()
         self.outbox_work.note_unloading()
 
@@ -221,7 +221,7 @@ class OutboxSession(TrackedSession):
         self.outbox_work.mutations.before_discarding(instance)
         names = None if attribute_names is None else list(attribute_names)
         if isinstance(instance, AggregateRoot):
-            self.outbox_work.discard(instance, names)
+            self.outbox_work.note_discarding(instance, names)
         super().refresh(instance, names, with_for_update)
 
     def merge(
@@ -246,7 +246,7 @@ class OutboxSession(TrackedSession):
         if merged is not instance and (ownership := self.outbox_work.ownership_for(self)):
             ownership.note_merged(instance)
         if isinstance(instance, AggregateRoot) and merged is not instance:
-            self.outbox_work.carry(self, instance, cast("AggregateRoot", merged))
+            carry_events(self, instance, cast("AggregateRoot", merged))
         return merged
 
     def merge_all(

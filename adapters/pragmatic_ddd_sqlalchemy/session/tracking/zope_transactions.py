@@ -7,13 +7,22 @@ import contextlib
 import sys
 from typing import Any, Protocol
 
+import attrs
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import ISessionWork
+from pragmatic_ddd_sqlalchemy.session.state.parts import Parts
 
 
 class _IZopeWork(ISessionWork, Protocol):
-    zope_transaction: object
+    session_parts: Parts
+
+
+@attrs.define(eq=False)
+class _Joined:
+    """The transaction of zope.sqlalchemy that will look for a session's events to commit."""
+
+    transaction: object = None
 
 
 def join_zope_transaction(session: Session, work: _IZopeWork) -> None:
@@ -21,9 +30,10 @@ def join_zope_transaction(session: Session, work: _IZopeWork) -> None:
     registration = _registration_of(session)
     if registration is None or registration.initial_state == "readonly":
         return
+    joined = work.session_parts[_Joined]
 
     def before_commit() -> None:
-        work.zope_transaction = None  # a later hook may raise an event, and then joins again
+        joined.transaction = None  # a later hook may raise an event, and then joins again
         if work.stack is not None and work.stack.has_events:
             registration.mark_changed(session)
 
@@ -31,12 +41,12 @@ def join_zope_transaction(session: Session, work: _IZopeWork) -> None:
     with contextlib.suppress(sys.modules["transaction.interfaces"].TransactionError, ValueError):
         transaction = registration.transaction_manager.get()
         registration.join_transaction(session)
-        if transaction is not work.zope_transaction:
-            work.zope_transaction = transaction
+        if transaction is not joined.transaction:
+            joined.transaction = transaction
             transaction.addBeforeCommitHook(before_commit)
             if hasattr(transaction, "addBeforeAbortHook"):  # since transaction 3.0
                 # An abort closes the session without calling rollback().
-                transaction.addBeforeAbortHook(work.dismiss_unstored)
+                transaction.addBeforeAbortHook(work.unstored_events.dismiss)
 
 
 def _registration_of(session: Session) -> Any:  # noqa: ANN401  # zope.sqlalchemy has no types

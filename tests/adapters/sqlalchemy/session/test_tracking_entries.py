@@ -112,7 +112,7 @@ def test_an_unrelated_object_that_a_unit_of_work_adds_again_does_not_prevent_a_r
         note.id = 2
         work.session.add(note)
 
-        assert not work.session.outbox_work.has_earlier_changes
+        assert not work.session.outbox_work.earlier_changes.were_found
         work.rollback()
 
 
