@@ -69,7 +69,7 @@ def enqueue(
             f"job {job.event_type} needs a durable subscriber: pass Application(durable=True), and "
             "create its tables"
         )
-    subscribers = outbox._jobs  # noqa: SLF001
+    subscribers = outbox.internals.job_subscribers
     if not isinstance(subscribers, JobSubscribers) or job.event_type not in subscribers.classes:
         raise SubscriptionError(
             f"{no_subscriber_error(type(job))}; if the subscriber is declared after the "

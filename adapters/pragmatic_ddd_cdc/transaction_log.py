@@ -141,4 +141,4 @@ def write(store: SqlAlchemyOutboxStore, *statements: str) -> None:
         for statement in statements:
             execute(connection, statement).close()
 
-    store.cdc._limited.write(work)  # noqa: SLF001  # not public, because it can write anything
+    store.internals.limited_transactions.write(work)

@@ -95,7 +95,7 @@ class DurableDeliveries:
         self.failures: list[FailedAttempt] = []
         self.explains_errors = True
         self._engine = wiring.engine
-        self._jobs = wiring.outbox._jobs  # noqa: SLF001
+        self._jobs = wiring.outbox.internals.job_subscribers
         self._setup = setup
         self._rows = rows
         self._group = f"pytest-{secrets.token_hex(8)}"

@@ -33,7 +33,7 @@ class EarlyRows:
             [OutboxStatus.PENDING.value, OutboxStatus.PROCESSING.value]
         )
         sources: list[tuple[LatestInsert | None, sa.Table, sa.ColumnElement[bool]]] = [
-            (store._latest_insert, store.table, is_unsent)  # noqa: SLF001
+            (store.internals.latest_insert, store.table, is_unsent)
         ]
         if (timers := self._wiring.outbox.timers) is not None:
             table = timers.tables.timers

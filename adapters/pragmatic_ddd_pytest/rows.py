@@ -35,7 +35,7 @@ from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import running_loop
-from pragmatic_ddd_sqlalchemy.store.inserts import Inserter
+from pragmatic_ddd_sqlalchemy.store.internals import IInserter
 
 _logger = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class RecordedRows:
 
     outbox_store: SqlAlchemyOutboxStore
     connection: sa.Connection | None = None
-    _inserter: Inserter = attrs.field(init=False)
+    _inserter: IInserter = attrs.field(init=False)
     _inserted: dict[int, StoredMessage] = attrs.field(factory=dict, init=False)
     _sent: set[str] = attrs.field(factory=set, init=False)
     _begun: "WeakSet[sa.Connection]" = attrs.field(factory=WeakSet, init=False)
@@ -69,15 +69,19 @@ class RecordedRows:
         """Record the store's inserts, and delete the undelivered rows afterwards."""
         store = self.outbox_store
         # Sessions and recorders hold the store itself, so it cannot be replaced.
-        self._inserter, store._inserter = store._inserter, self  # type: ignore[assignment]  # noqa: SLF001
+        internals = store.internals
+        self._inserter = internals.inserter
+        internals.inserter = self
+        notifier = internals.notifier
+        internals.notifier = None  # it would start a thread
         note = self._note_begin
-        notifier, store._notifier = store._notifier, None  # noqa: SLF001  # it would start a thread
         add_listener(store.engine, "begin", note)
         try:
             yield
         finally:
             remove_listener(store.engine, "begin", note)
-            store._inserter, store._notifier = self._inserter, notifier  # noqa: SLF001
+            internals.inserter = self._inserter
+            internals.notifier = notifier
             self._delete_pending()
 
     def store(

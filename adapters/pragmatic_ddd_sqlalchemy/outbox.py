@@ -72,6 +72,18 @@ class IAsyncSession(Protocol):
     sync_session: Session
 
 
+@attrs.define(eq=False)
+class OutboxInternals:
+    """What an ``Application`` adds to its outbox.
+
+    Attributes:
+        job_subscribers: Checks and registers the subscribers of jobs. They are built on the outbox,
+            so they cannot be an argument of it.
+    """
+
+    job_subscribers: IJobSubscribers | None = None
+
+
 @attrs.define(kw_only=True, eq=False)
 class SqlAlchemyOutbox:
     """Stores the events of aggregates in the transaction that stores the aggregates.
@@ -99,8 +111,7 @@ class SqlAlchemyOutbox:
     places: EventPlaces | None = attrs.field(default=None, validator=optional(of_type(EventPlaces)))
     strict: bool = attrs.field(default=False, validator=of_type(bool))
     timers: TimerRows | None = attrs.field(default=None, repr=False)
-    # Checks and registers the subscribers of jobs. `Application(durable=True)` sets it.
-    _jobs: IJobSubscribers | None = attrs.field(default=None, init=False, repr=False)
+    internals: OutboxInternals = attrs.field(factory=OutboxInternals, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         if self.eager is not None:
@@ -127,20 +138,9 @@ class SqlAlchemyOutbox:
         Raises:
             TypeError: ``sessions`` is none of these.
         """
-        engine = attach_to(sessions, self._new_attachment())
+        engine = attach_to(sessions, new_attachment(self))
         if engine is not None:  # its URL may differ from the store's, as behind a pooler
             register_outbox(engine, strict=self.strict)
-
-    def _new_attachment(self) -> Attachment:
-        writer = OutboxWriter(
-            store=self.store,
-            encoding=self.encoding,
-            eager=self.eager,
-            places=self.places,
-            timers=self.timers,
-            jobs=lambda: self._jobs,
-        )
-        return Attachment(self, self.store.table, writer)
 
     def recorder(self, target: Session | IAsyncSession | sa.Connection) -> OutboxRecorder:
         """Return a recorder that writes events in the transaction of a session or connection.
@@ -172,6 +172,19 @@ class SqlAlchemyOutbox:
             write=functools.partial(record_message, session),
             write_timer=functools.partial(session.outbox_work.record, session) if timers else None,
         )
+
+
+def new_attachment(outbox: SqlAlchemyOutbox) -> Attachment:
+    """Return what a session needs to store its events in this outbox."""
+    writer = OutboxWriter(
+        store=outbox.store,
+        encoding=outbox.encoding,
+        eager=outbox.eager,
+        places=outbox.places,
+        timers=outbox.timers,
+        jobs=lambda: outbox.internals.job_subscribers,
+    )
+    return Attachment(outbox, outbox.store.table, writer)
 
 
 def _check_same_table(store: SqlAlchemyOutboxStore, eager_store: object) -> None:

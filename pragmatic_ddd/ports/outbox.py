@@ -340,20 +340,6 @@ class IGuardedStore(Protocol):
         """Raise ``ConfigurationError`` to keep the eager publisher from sending."""
 
 
-class ILoneClaimStore(Protocol):
-    """A store that can claim a single row faster if the caller already has its message.
-
-    It is used only if the same class defines ``claim``, so that no override of that is bypassed.
-    This protocol is internal, unlike the others in this module.
-    """
-
-    @abstractmethod
-    def _claim_lone(
-        self, stored: StoredMessage, *, lease: dt.timedelta
-    ) -> list[ClaimedMessage] | None:
-        """Like ``IOutboxStore.claim``, or return ``None`` if the caller must use that instead."""
-
-
 @attrs.define(kw_only=True, eq=False)
 class StoreCall:
     """The limits that the relay or the eager publisher sets for one ``IOutboxStore`` call.

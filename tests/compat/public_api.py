@@ -27,6 +27,7 @@ _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _ABSTRACT = "abstract "
 _CALL = "<call>"
 _STEP = "->"
+_INTERNALS = "internals"
 _OPERATIONS = "pragmatic_ddd_sqlalchemy.operations"
 
 
@@ -139,7 +140,7 @@ def _member_names(cls):
     own = filter(is_of_the_library, cls.__mro__)
     names = {name for base in own for name in vars(base) if not name.startswith(("_", "test_"))}
     names.update(getattr(cls, "__abstractmethods__", ()), getattr(cls, "__members__", ()))
-    return sorted(names)
+    return sorted(names - {_INTERNALS})
 
 
 def _attributes(value):
@@ -202,6 +203,7 @@ def _signature_text(function):
     bare = [
         Parameter(each.name, each.kind, default=each.empty if each.default is each.empty else ...)
         for each in parameters
+        if not (each.kind is Parameter.KEYWORD_ONLY and each.name.startswith("_"))
     ]
     return str(inspect.Signature(bare)).replace("=Ellipsis", "=...")
 

@@ -58,6 +58,15 @@ def test_signature_changes_are_classified(current, is_compatible):
     assert (not list(incompatibilities(released, current))) == is_compatible
 
 
+def test_a_snapshot_omits_what_only_the_library_uses():
+    class Relay:
+        internals = None
+
+        def __init__(self, store, *, _collaborators=None): ...
+
+    assert list(members(Relay)) == ["<call>(store)"]
+
+
 def test_removed_members_and_new_abstract_methods_are_reported():
     class Port(abc.ABC):
         @abc.abstractmethod

@@ -114,7 +114,7 @@ class Subscriptions:
         has_jobs = any(issubclass(event, Job) for event in self._messaging.events)
         if self.durable is not None and has_jobs:
             self.jobs = JobSubscribers(self, self.durable, self._messaging)
-        wiring.outbox._jobs = self.jobs  # noqa: SLF001
+        wiring.outbox.internals.job_subscribers = self.jobs
         if wiring.outbox.timers is not None:
             wiring.outbox.timers._jobs.propagate = self.context.propagate  # noqa: SLF001
 

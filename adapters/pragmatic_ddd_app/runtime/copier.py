@@ -10,7 +10,7 @@ from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.ports.deliveries import ClaimRequest
 from pragmatic_ddd.ports.outbox_copy import Copied, CopyRequest
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.internals import StoreInternals
 
 
 @attrs.frozen(eq=False)
@@ -18,13 +18,13 @@ class Copier:
     """Implements ``ICopier``.
 
     Attributes:
-        outbox: The store as the relay sees it, with its timeout and its health check.
+        outbox: The store's internals, with the relay's timeout and health check.
         wake_relay: Ends the relay's sleep.
         retention: How long finished deliveries are kept.
         is_tracing: Returns whether each send needs a span.
     """
 
-    outbox: SqlAlchemyOutboxStore
+    outbox: StoreInternals
     wake_relay: Callable[[], None]
     deliveries: SqlAlchemyDeliveryStore
     scheduler: DeliveryScheduler
@@ -35,7 +35,7 @@ class Copier:
         return not self.is_tracing()
 
     def has_due_rows(self) -> bool:
-        return self.outbox._has_due_rows()  # noqa: SLF001
+        return self.outbox.has_due_rows()
 
     def copy(self, request: CopyRequest) -> Copied | None:
         return self.scheduler.submit_copy(functools.partial(self._copy, request))
@@ -47,4 +47,4 @@ class Copier:
         statement = functools.partial(
             self.deliveries.copy_in, request=request, claims=claims, retention=self.retention
         )
-        return self.outbox._copy_due(statement)  # noqa: SLF001
+        return self.outbox.copy_due(statement)

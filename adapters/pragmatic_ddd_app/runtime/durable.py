@@ -15,9 +15,9 @@ from pragmatic_ddd.application.durable.monitor import DeliveryMonitor
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.rate_limiter import RateLimiter
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
-from pragmatic_ddd.application.outbox.relay import OutboxRelay
+from pragmatic_ddd.application.outbox.relay.collaborators import CopierFactory
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd.ports import IEventManager
+from pragmatic_ddd.ports import IEventManager, IOutboxStore
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd_app.handlers.durable import DurableHandlers
@@ -145,24 +145,14 @@ class DurableRuntime:
         if self._registrations:
             self.store.register(self._registrations)
 
-    def let_database_copy(self, relay: OutboxRelay) -> None:
-        """Have the relay bypass the event manager, if the database and the store allow it."""
+    def copier_factory(self) -> CopierFactory | None:
+        """Return the relay's way around the event manager, if the database and store allow it."""
         wiring = self._wiring
         # A custom store expects to see each event in its own methods.
         is_custom = type(wiring.store) is not SqlAlchemyOutboxStore
         if is_custom or _overrides_mark_sent(wiring.store):
-            return
-        if wiring.sends and self.store.can_copy:
-            relay._copy_with(  # noqa: SLF001
-                lambda outbox: Copier(
-                    outbox=cast("SqlAlchemyOutboxStore", outbox),
-                    wake_relay=relay.wake,
-                    deliveries=self.store,
-                    scheduler=self.scheduler,
-                    retention=self.monitor.retention,
-                    is_tracing=wiring.is_tracing,
-                )
-            )
+            return None
+        return self._new_copier if wiring.sends and self.store.can_copy else None
 
     def start(self) -> None:
         """Start handling. The event manager must be running, because handlers may broadcast."""
@@ -181,6 +171,16 @@ class DurableRuntime:
             self.loading.shutdown()
         self.scheduler.shutdown()
         self.monitor.shutdown()
+
+    def _new_copier(self, outbox: IOutboxStore, wake_relay: Callable[[], None]) -> Copier:
+        return Copier(
+            outbox=cast("SqlAlchemyOutboxStore", outbox).internals,
+            wake_relay=wake_relay,
+            deliveries=self.store,
+            scheduler=self.scheduler,
+            retention=self.monitor.retention,
+            is_tracing=self._wiring.is_tracing,
+        )
 
     def _register_read_model(self, model: ReadModel) -> None:
         own = [row for row in self._registrations if row.subscriber == model.name]

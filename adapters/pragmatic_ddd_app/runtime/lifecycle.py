@@ -12,7 +12,6 @@ import attrs
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.health import ComponentHealth, HealthReport
-from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.application.outbox.relay.service import RelayApplication
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.errors import ConfigurationError
@@ -231,10 +230,8 @@ class Lifecycle:
             idle_at = None if is_busy else [one.activity for one in sources]
             return not sources or (not is_busy and idle_at == before)
 
-        relay = runtime.container.resolve(OutboxRelay)
-        relay._checks_subscribers = False  # noqa: SLF001
         return RelayApplication(
-            relay=relay, lifecycles=lifecycles, is_idle=is_idle, purge=runtime.finish_purges
+            relay=runtime.relay, lifecycles=lifecycles, is_idle=is_idle, purge=runtime.finish_purges
         )
 
     def _launch(self, roles: frozenset[str], loop: asyncio.AbstractEventLoop | None) -> None:

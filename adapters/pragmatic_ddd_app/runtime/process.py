@@ -8,13 +8,11 @@ import os
 import time
 from collections.abc import Callable
 
-import punq
-
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsHealth, IWaitsUntilIdle
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublisher, OutboxRelay
+from pragmatic_ddd.application.outbox import ConfirmationLoop, OutboxRelay
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
 from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
@@ -27,6 +25,7 @@ from pragmatic_ddd_app.registry.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.runtime.durable import DurableRuntime
 from pragmatic_ddd_app.runtime.own_events import OwnEvents
+from pragmatic_ddd_app.runtime.sender_factory import SenderFactory
 from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_app.runtime.timer_loop import TimerLoop
 from pragmatic_ddd_app.wiring.cdc import confirmation_for, database_problem
@@ -95,9 +94,24 @@ class Runtime:
         self._started: contextlib.ExitStack | None = None
 
     @functools.cached_property
-    def container(self) -> punq.Container:
-        """Provides the relay and the eager publisher."""
-        return self._wiring.new_container(self.manager)
+    def relay(self) -> OutboxRelay:
+        """The relay of this start. Creating it checks the settings, so every role does that."""
+        if self._checks_only:
+            return self._sender_factory.new_relay()
+        durable = self.durable
+        # With the write role, the relay would compete with the eager publisher.
+        polls_sooner = "write" not in self._roles and not self._wiring.store.notify
+        # If every subscriber runs here, finding an event sooner does not help during a backlog.
+        is_paced = polls_sooner and not self._excluded and not self._wiring.messaging.has_broker
+        return self._sender_factory.new_relay(
+            polls_sooner=polls_sooner,
+            paced_by=durable.scheduler if durable is not None and is_paced else None,
+            new_copier=None if durable is None else durable.copier_factory(),
+        )
+
+    @functools.cached_property
+    def _sender_factory(self) -> SenderFactory:
+        return SenderFactory(self._wiring, self.manager)
 
     @property
     def is_running(self) -> bool:
@@ -250,7 +264,7 @@ class Runtime:
 
         def on_fired(kind: TimerKind) -> None:
             if kind in (TimerKind.EVENT, TimerKind.RECURRING):
-                self.container.resolve(OutboxRelay).wake()
+                self.relay.wake()
             elif self.durable is not None:
                 self.durable.scheduler.wake(firing.sagas)
 
@@ -285,7 +299,10 @@ class Runtime:
         stack.enter_context(notifying(self._wiring.store, self._roles, self._excluded, scheduler))
         if not self._roles:
             return
-        relay = self._new_relay()
+        relay = self.relay
+        # Workers that run different subscribers store deliveries for each other.
+        if scheduler is not None and self._excluded and "write" not in self._roles:
+            scheduler.poll_sooner_after_events()
         stack.callback(self._wiring.notifier.request_blocks.note_shutdown, self._has_left_work)
         self.manager.start()
         stack.callback(self.manager.shutdown)
@@ -294,11 +311,7 @@ class Runtime:
         if self.confirmation is not None:
             stack.enter_context(self.confirmation)
         if "write" in self._roles:
-            eager: EagerOutboxPublisher = self.container.resolve(EagerOutboxPublisher)
-            if self.senders.relay is None:
-                eager.wake_relay = self._wiring.store.notify_relays
-            drain_relay = relay._wait_until_drained if "relay" in self._roles else None  # noqa: SLF001
-            eager._separate_bulks(drain_relay)  # noqa: SLF001
+            eager = self._sender_factory.new_eager_publisher(self.senders.relay)
             self.senders.eager = stack.enter_context(eager)
         if self.purge is not None:
             self.purge.start()
@@ -309,30 +322,6 @@ class Runtime:
         if self.timers is not None:
             stack.callback(self.timers.shutdown)
             self.timers.start()
-
-    def _new_relay(self) -> OutboxRelay:
-        relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
-        relay._checks_subscribers = False  # noqa: SLF001
-        if "write" not in self._roles:  # a relay would compete with the eager publisher
-            self._poll_sooner_after_events(relay)
-        if self.durable is not None:
-            self.durable.let_database_copy(relay)
-        return relay
-
-    def _poll_sooner_after_events(self, relay: OutboxRelay) -> None:
-        """Shorten the polls through which a worker learns of other processes' events."""
-        scheduler = None if self.durable is None else self.durable.scheduler
-        # Workers that run different subscribers store deliveries for each other.
-        if scheduler is not None and self._excluded:
-            scheduler.poll_sooner_after_events()
-        if self._wiring.store.notify:
-            return
-        if scheduler is None or self._excluded or self._wiring.messaging.has_broker:
-            relay._poll_sooner_after_events()  # noqa: SLF001
-            return
-        # Every subscriber runs here, so finding an event sooner does not help during a backlog.
-        relay._poll_sooner_after_events(unless=scheduler.has_backlog)  # noqa: SLF001
-        scheduler.on_backlog_end = relay.wake
 
     def _validate(self) -> None:
         wiring, roles = self._wiring, self._roles
@@ -362,7 +351,7 @@ class Runtime:
         tables = wiring.tables(roles) + self._subscriptions.tables(roles)
         validate = getattr(wiring.store.validate_schema, "__func__", None)
         if validate is SqlAlchemyOutboxStore.validate_schema:
-            store._validate_schemas(tables)  # noqa: SLF001  # internal to the library
+            store.internals.validate_schemas(tables)
         else:  # a subclass may accept other tables
             for table in tables:
                 store.validate_schema(table)

@@ -6,19 +6,16 @@ from collections.abc import Collection, Iterator
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
-from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IConfigurationSource, OutboxMode
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.store.listener import Listener
-from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
 
 
 def allow_notifications(store: SqlAlchemyOutboxStore, settings: IConfigurationSource) -> None:
     """Give the application's own store a notifier that ``notifying`` can enable, if it may."""
     # Without a pool, every notification would open a connection.
     if settings.get("outbox.notify") is None and isinstance(store.engine.pool, sa.QueuePool):
-        with contextlib.suppress(ConfigurationError):  # the database or the driver has none
-            store._notifier = Notifier(store._store_transactions, is_optional=True)  # noqa: SLF001
+        store.internals.allow_notifications()
 
 
 @contextlib.contextmanager
@@ -36,7 +33,7 @@ def notifying(
         excluded: The subscribers that it leaves to other workers.
         scheduler: Stores its deliveries, if it has durable subscribers.
     """
-    notifier = store._notifier  # noqa: SLF001
+    notifier = store.internals.notifier
     is_divided = bool(excluded) or not roles >= {"write", "relay"}
     if notifier is None or store.mode is not OutboxMode.RELAY or not (store.notify or is_divided):
         yield

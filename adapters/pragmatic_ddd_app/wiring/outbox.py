@@ -5,7 +5,6 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
-import punq
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
@@ -18,10 +17,7 @@ from pragmatic_ddd.application.outbox.encoding import HeaderSource
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (
-    IConfigurationSource,
     IEventManager,
-    IEventMetrics,
-    IOutboxStore,
     OutboxMessage,
     OutboxMode,
     PublishPath,
@@ -42,7 +38,6 @@ from pragmatic_ddd_app.wiring.notifier import CommitNotifier
 from pragmatic_ddd_app.wiring.retention import archive_for
 from pragmatic_ddd_app.wiring.sessions import Sessions
 from pragmatic_ddd_app.wiring.writer_check import WriterCheck
-from pragmatic_ddd_punq import register_core_services
 from pragmatic_ddd_sqlalchemy import (
     EventPlaces,
     SqlAlchemyOutbox,
@@ -163,21 +158,11 @@ class Wiring:
             return None
         return functools.partial(self._tracing.process_span, self.messaging.inspected)
 
-    def new_container(self, manager: IEventManager) -> punq.Container:
-        """Return a container for the relay and the eager publisher of one start."""
-        container = punq.Container()
-        container.register(IConfigurationSource, instance=self.settings)
-        container.register(IEventMetrics, instance=self.messaging.metrics)
-        container.register(IOutboxStore, instance=self.store)
-        container.register(IEventManager, instance=self.traced(manager))
-        register_core_services(container)
-        return container
-
     def _check_destination_at_first_insert(self) -> None:
         if not (self.sends and self.messaging.has_broker):
             return
         if (own := destination_of(self.messaging.inspected, self._store_limits)) is not None:
-            self.store.on_first_insert = WriterCheck(own, self.store.table, self.notifier)
+            self.store.internals.on_first_insert = WriterCheck(own, self.store.table, self.notifier)
 
     def _new_store(self, archive: sa.Table | None, mode: OutboxMode) -> SqlAlchemyOutboxStore:
         reason = self.messaging.broker and cdc.broker_problem(self.messaging.inspected)

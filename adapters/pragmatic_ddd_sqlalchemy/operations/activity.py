@@ -171,7 +171,7 @@ def handled_activity(
             "subscriber": subscriber.name,
         }
         series.append(_Series(table, rows, table.c.status_at, values))
-    return store._store_transactions.read(  # noqa: SLF001  # same adapter
+    return store.internals.transactions.read(
         lambda connection: _intervals(connection, store.table, series, window, intervals)
     )
 

@@ -408,7 +408,7 @@ class OutboxOperations:
 
     @property
     def _transactions(self) -> StoreTransactions:
-        return self.store._store_transactions  # noqa: SLF001  # internal to this adapter
+        return self.store.internals.transactions
 
     def _select(self, where: MessageFilter, *columns: sa.ColumnElement[Any]) -> "sa.Select[Any]":
         check_type("where", where, MessageFilter)

@@ -45,7 +45,7 @@ class ReadModelOperations:
     def status(self, name: str) -> ReadModelStatus | None:
         """Return the progress of its latest load, or ``None`` if it has never been deployed."""
         model = self._named(name)
-        transactions = self._store._store_transactions  # noqa: SLF001  # internal to this adapter
+        transactions = self._store.internals.transactions
         statuses = transactions.read(
             lambda connection: read_statuses(connection, model.states, model.group)
         )

@@ -229,7 +229,7 @@ class SubscriberOperations:
 
     @property
     def _transactions(self) -> StoreTransactions:
-        return self.store._store_transactions  # noqa: SLF001  # internal to this adapter
+        return self.store.internals.transactions
 
 
 class DeliveryOperations:

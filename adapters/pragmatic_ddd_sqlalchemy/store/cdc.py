@@ -14,17 +14,14 @@ import datetime as dt
 import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type
-from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.application.outbox import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
-from pragmatic_ddd.ports import IOutboxStore, OutboxMessage, PublishPath
+from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import NEEDS_SERVER, RECORD_COLUMNS, CdcSql
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
@@ -117,15 +114,8 @@ class CdcRows:
     _transactions: StoreTransactions
     _insert: Callable[[sa.Connection, Sequence[OutboxMessage]], object]
     _largest_record_bytes: int
+    _limited: StoreTransactions  # with a timeout
     _server: object = None
-    # With the default store timeout, so that a dead connection cannot stop confirmation forever.
-    _limited: StoreTransactions = attrs.field()
-
-    @_limited.default
-    def _with_timeout(self) -> StoreTransactions:
-        target = cast("IOutboxStore", self._transactions)
-        limited = with_limits(target, OutboxRelayConfig(), NoMetrics(), PublishPath.RELAY)
-        return cast("StoreTransactions", limited)
 
     @property
     def snapshot_condition(self) -> str:

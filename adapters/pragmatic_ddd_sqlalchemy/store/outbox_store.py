@@ -10,10 +10,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type, of_type
 from pragmatic_ddd.application.outbox.config import checked_mode
-from pragmatic_ddd.application.outbox.destination.gate import DestinationGates
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd.ports.outbox_copy import Copied
 from pragmatic_ddd.ports.outbox_message import (
     Backlog,
     ClaimedMessage,
@@ -26,8 +24,7 @@ from pragmatic_ddd.ports.outbox_message import (
     StoredMessage,
 )
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import NEEDS_SERVER
-from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import IOutboxDialect
-from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, outbox_dialect, transactions_of
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of, transactions_of
 from pragmatic_ddd_sqlalchemy.connections.application_loop import application_loop_of
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     SINGLE_CONNECTION_POOLS,
@@ -37,11 +34,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     is_in_memory,
 )
 from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
-from pragmatic_ddd_sqlalchemy.connections.outages import outages_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
-from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
-from pragmatic_ddd_sqlalchemy.connections.suspension import begin_with_idle_limit
-from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import (
     as_json,
@@ -53,23 +46,15 @@ from pragmatic_ddd_sqlalchemy.rows import (
     fence_of,
     truncated,
 )
-from pragmatic_ddd_sqlalchemy.schema import validate_tables
 from pragmatic_ddd_sqlalchemy.statements.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, CdcLag, CdcRows
-from pragmatic_ddd_sqlalchemy.store.claims import Claimer
-from pragmatic_ddd_sqlalchemy.store.destination import DestinationRecords
-from pragmatic_ddd_sqlalchemy.store.head_start import HEAD_START_SECONDS, RetryHeadStart
-from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
-from pragmatic_ddd_sqlalchemy.store.latest_insert import LatestInsert
+from pragmatic_ddd_sqlalchemy.store.head_start import HEAD_START_SECONDS
+from pragmatic_ddd_sqlalchemy.store.internals import StoreInternals
 from pragmatic_ddd_sqlalchemy.store.listener import Listener
-from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
-from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
-from pragmatic_ddd_sqlalchemy.store.receipts import read_latest_topics
 from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DDL, MAX_RECEIPT_LENGTH, outbox_message
 from pragmatic_ddd_sqlalchemy.transactions import (
     NoSharedTransactions,
     SqlAlchemyTransactionOperations,
-    StoreTransactions,
 )
 
 _MIN_WAIT = dt.timedelta(microseconds=1)
@@ -138,21 +123,9 @@ class SqlAlchemyOutboxStore:
         default=False, kw_only=True, alias="_has_head_start", repr=False
     )
     cdc: CdcRows = attrs.field(init=False, repr=False)
-    # Internal. The senders find their gate here, unless no other process can reach the table.
-    destination_gates: DestinationGates | None = attrs.field(default=None, init=False, repr=False)
-    # Internal. Called once, in the first transaction that inserts a row.
-    on_first_insert: Callable[[sa.Connection], None] | None = attrs.field(
-        default=None, init=False, repr=False
-    )
+    internals: StoreInternals = attrs.field(init=False, repr=False)
     # Whether the latest look found no unconfirmed rows.
     _is_released: bool = attrs.field(default=False, init=False, repr=False)
-    _notifier: Notifier | None = attrs.field(default=None, init=False, repr=False)
-    _dialect: IOutboxDialect = attrs.field(init=False, repr=False)
-    _inserter: Inserter = attrs.field(init=False, repr=False)
-    _latest_insert: LatestInsert | None = attrs.field(default=None, init=False, repr=False)
-    _store_transactions: StoreTransactions = attrs.field(init=False, repr=False)
-    _claimer: Claimer = attrs.field(init=False, repr=False)
-    _maintenance: Maintenance = attrs.field(init=False, repr=False)
     _parent_pool: sa.Pool | None = attrs.field(default=None, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -162,39 +135,14 @@ class SqlAlchemyOutboxStore:
         if self.mode is not OutboxMode.RELAY and backend.cdc is None:
             raise ConfigurationError([NEEDS_SERVER])
         watch_errors(self.engine.dialect)
-        head_start = HEAD_START_SECONDS if self._has_head_start else 0
-        self._dialect = outbox_dialect(self.table, self.engine.dialect, head_start)
-        location = TableLocation(self.engine, self.table)
-        self._inserter = Inserter(
-            self.table, self.horizon, self._dialect, location, self.largest_record_bytes, head_start
-        )
-        self._store_transactions = StoreTransactions(
-            self.engine,
-            self._dialect,
-            self.table,
-            StorePool(self.engine, self.separate_pool),
-            begin_write=begin_with_idle_limit,
-        )
-        self._claimer = Claimer(
-            self._dialect,
-            self._store_transactions,
-            outages_of(self.engine),
-            RetryHeadStart(self._dialect.statements) if head_start else None,
-        )
-        self._maintenance = Maintenance(
-            self._dialect.statements, self._store_transactions, self.horizon, self.archive
-        )
+        self.internals = StoreInternals(self, HEAD_START_SECONDS if self._has_head_start else 0)
         self.cdc = CdcRows(
             None if backend.cdc is None else backend.cdc(self.table, self.engine.dialect),
-            self._store_transactions,
-            functools.partial(self._inserter.store, reservation=None, mode=self.mode),
+            self.internals.transactions,
+            functools.partial(self.internals.inserter.store, reservation=None, mode=self.mode),
             self.largest_record_bytes,
+            self.internals.limited_transactions,
         )
-        if not self.has_single_connection and not is_in_memory(self.engine):
-            records = DestinationRecords(self._store_transactions)
-            self.destination_gates = DestinationGates(records, self.table.fullname)
-        if self.notify:
-            self._notifier = Notifier(self._store_transactions)
         fork_gate().hold_while_connecting(self.engine)
         reset_in_child(self._reset_pool_after_fork)
 
@@ -202,7 +150,7 @@ class SqlAlchemyOutboxStore:
         self, messages: Sequence[OutboxMessage], *, reservation: Reservation | None = None
     ) -> list[StoredMessage]:
         if self.engine.dialect.is_async:
-            return self._store_transactions.write(
+            return self.internals.transactions.write(
                 lambda connection: self.store_in(connection, messages, reservation)
             )
         operations = self.transactions
@@ -219,15 +167,7 @@ class SqlAlchemyOutboxStore:
         """Like ``store``, but in the open transaction of ``connection``."""
         if not messages:
             return []
-        stored = self._inserter.store(connection, messages, reservation, self.mode)
-        self._latest_insert = LatestInsert(messages[-1].message_id)
-        if (on_first_insert := self.on_first_insert) is not None:
-            self.on_first_insert = None
-            on_first_insert(connection)
-        # Otherwise an eager publisher or a connector sends them.
-        if self._notifier is not None and reservation is None and self.mode is not OutboxMode.CDC:
-            self._notifier.request_at_checkin(connection)
-        return stored
+        return self.internals.insert(connection, messages, reservation)
 
     def use_running_loop(self) -> None:
         """Let the engine's connector and credential callbacks run on the caller's event loop.
@@ -244,12 +184,12 @@ class SqlAlchemyOutboxStore:
 
         Storing, replaying and skipping messages do this themselves.
         """
-        if self._notifier is not None:
-            self._notifier.request()
+        if self.internals.notifier is not None:
+            self.internals.notifier.request()
 
     def listening(self, wake: Callable[[], None]) -> AbstractContextManager[None]:
         """Return a context in which notifications call ``wake``. A running relay enters it."""
-        notifier = self._notifier
+        notifier = self.internals.notifier
         if notifier is None or not notifier.is_enabled or self.mode is not OutboxMode.RELAY:
             return nullcontext()
         return Listener(self.engine, self.table, notifier, wake, is_optional=notifier.is_optional)
@@ -284,7 +224,7 @@ class SqlAlchemyOutboxStore:
         again only after ``backlog`` has seen one, or after ``close``.
         """
         if not self._is_released:
-            with self._claimer.outages.watching():
+            with self.internals.claimer.outages.watching():
                 self.cdc.check_released()
             self._is_released = True
 
@@ -295,47 +235,28 @@ class SqlAlchemyOutboxStore:
         if self.mode is not OutboxMode.RELAY:
             return []
         self.check_may_send()
-        return self._claimer.claim_pending(batch_size, lease.total_seconds(), confirmed_token)
+        return self.internals.claimer.claim_pending(
+            batch_size, lease.total_seconds(), confirmed_token
+        )
 
     def claim(self, ids: Sequence[int], *, lease: dt.timedelta) -> list[ClaimedMessage]:
         check_within_horizon(lease, self.horizon, "lease")
         if self.mode is not OutboxMode.RELAY:
             return []
         self.check_may_send()
-        return self._claimer.claim(ids, lease.total_seconds())
-
-    def _has_due_rows(self) -> bool:
-        self.check_may_send()
-        return self._claimer.has_due_rows()
-
-    def _copy_due(self, statement: Callable[[sa.Connection], Copied | None]) -> Copied | None:
-        """Run a delivery store's copy statement, under the conditions of a claim."""
-        if self.mode is not OutboxMode.RELAY:
-            return None
-        self.check_may_send()
-        return self._claimer.copy_due(statement)
-
-    def _claim_lone(
-        self, stored: StoredMessage, *, lease: dt.timedelta
-    ) -> list[ClaimedMessage] | None:
-        """See ``ILoneClaimStore``. Only MySQL and MariaDB have such a claim."""
-        check_within_horizon(lease, self.horizon, "lease")
-        if self.mode is not OutboxMode.RELAY:
-            return []
-        self.check_may_send()
-        return self._claimer.claim_lone(stored, lease.total_seconds())
+        return self.internals.claimer.claim(ids, lease.total_seconds())
 
     def unclaimed(self, ids: Sequence[int]) -> set[int]:
         if not ids or self.mode is not OutboxMode.RELAY:
             return set()
-        statement, batch = self._dialect.statements.unclaimed, as_json(sorted(set(ids)))
-        return self._store_transactions.read(
+        statement, batch = self.internals.dialect.statements.unclaimed, as_json(sorted(set(ids)))
+        return self.internals.transactions.read(
             lambda connection: set(statement.execute(connection, {"batch": batch}).scalars())
         )
 
     def mark_sent(self, delivered: Sequence[Delivered]) -> int:
         return self._record_results(
-            self._dialect.statements.mark_sent,
+            self.internals.dialect.statements.mark_sent,
             [
                 {
                     "id": one.claimed.id,
@@ -348,12 +269,12 @@ class SqlAlchemyOutboxStore:
 
     def release(self, claimed: Sequence[ClaimedMessage]) -> int:
         return self._record_results(
-            self._dialect.statements.release, [fence_of(one) for one in claimed]
+            self.internals.dialect.statements.release, [fence_of(one) for one in claimed]
         )
 
     def retry_later(self, failed: Sequence[FailedTry]) -> int:
         return self._record_results(
-            self._dialect.statements.retry_later,
+            self.internals.dialect.statements.retry_later,
             [failure_of(one) | {"retry_in": one.retry_in.total_seconds()} for one in failed],
             {"horizon": self.horizon.total_seconds()},
         )
@@ -363,27 +284,27 @@ class SqlAlchemyOutboxStore:
             return 0
         failures = [failure_of(one) for one in failed]
         return self._write_results(
-            lambda connection: self._dialect.dead_letter(connection, failures),
-            is_one_statement=self._dialect.can_dead_letter_at_once(failures),
+            lambda connection: self.internals.dialect.dead_letter(connection, failures),
+            is_one_statement=self.internals.dialect.can_dead_letter_at_once(failures),
         )
 
     def tidy(self) -> int:
-        return self._maintenance.reschedule()
+        return self.internals.maintenance.reschedule()
 
     def next_due_in(self) -> dt.timedelta | None:
-        statement = self._dialect.statements.next_due
-        seconds = self._store_transactions.single(
+        statement = self.internals.dialect.statements.next_due
+        seconds = self.internals.transactions.single(
             lambda connection: statement.execute(connection).scalar(),
-            otherwise=self._store_transactions.read,
+            otherwise=self.internals.transactions.read,
         )
         if seconds is None:
             return None
         return max(dt.timedelta(seconds=float(seconds)), _MIN_WAIT)
 
     def backlog(self) -> Backlog:
-        statement = self._dialect.statements.backlog
+        statement = self.internals.dialect.statements.backlog
         # Callers act on it, so it must not come from a lagging replica.
-        row = self._store_transactions.read_latest(
+        row = self.internals.transactions.read_latest(
             lambda connection: statement.execute(connection).one()
         )
         lag = self.cdc.lag() if row.has_unconfirmed else CdcLag()
@@ -401,42 +322,30 @@ class SqlAlchemyOutboxStore:
         check_count("limit", limit)
         check_type("after_id", after_id, int)
         return self._entries(
-            self._dialect.statements.list_failed, {"limit": limit, "after_id": after_id}
+            self.internals.dialect.statements.list_failed, {"limit": limit, "after_id": after_id}
         )
 
     def find(self, message_id: str) -> OutboxEntry | None:
         check_type("message_id", message_id, str)
         if not distinct_keys([message_id]):
             return None
-        entries = self._entries(self._dialect.statements.find, {"message_id": message_id})
+        entries = self._entries(self.internals.dialect.statements.find, {"message_id": message_id})
         return entries[0] if entries else None
 
-    def _latest_topics(self, broker: str) -> set[str]:
-        """See ``SendContext.latest_topics``. On a lagging replica, a used topic could look new."""
-        return self._store_transactions.read_latest(
-            lambda connection: read_latest_topics(connection, self.table, broker)
-        )
-
     def replay(self, message_ids: Sequence[str], *, out_of_order: bool = False) -> int:
-        if replayed := self._maintenance.replay(message_ids, out_of_order=out_of_order):
+        if replayed := self.internals.maintenance.replay(message_ids, out_of_order=out_of_order):
             self.notify_relays()
         return replayed
 
     def skip(self, message_ids: Sequence[str], *, by: str, reason: str) -> int:
-        if skipped := self._maintenance.skip(message_ids, by=by, reason=reason):
+        if skipped := self.internals.maintenance.skip(message_ids, by=by, reason=reason):
             self.notify_relays()
         return skipped
-
-    def _skip_unclaimed(self, ids: Sequence[int], note: str) -> list[str]:
-        """See ``Maintenance.skip_unclaimed``."""
-        in_doubt = self._maintenance.skip_unclaimed(ids, note)
-        self.notify_relays()
-        return in_doubt
 
     def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
         check_type("older_than", older_than, dt.timedelta)
         check_count("batch_size", batch_size)
-        return self._maintenance.purge(older_than, batch_size)
+        return self.internals.maintenance.purge(older_than, batch_size)
 
     def purge_inbox(
         self,
@@ -451,21 +360,23 @@ class SqlAlchemyOutboxStore:
         check_type("older_than", older_than, dt.timedelta)
         check_count("batch_size", batch_size)
         inbox, seconds = InboxSql(table, namespace), older_than.total_seconds()
-        return self._store_transactions.write(lambda it: inbox.purge(it, seconds, batch_size))
+        return self.internals.transactions.write(
+            lambda connection: inbox.purge(connection, seconds, batch_size)
+        )
 
     def update_inbox(self, work: Callable[[sa.Connection], None]) -> None:
         """Run ``work`` in a transaction on the store's connections, again after a conflict.
 
         :meta private:
         """
-        self._store_transactions.write(work)
+        self.internals.transactions.write(work)
 
     def inspect(self, work: Callable[[sa.Connection], None]) -> None:
         """Run read-only ``work`` on the store's connections.
 
         :meta private:
         """
-        self._store_transactions.read(work)
+        self.internals.transactions.read(work)
 
     def validate_schema(self, table: sa.Table | None = None) -> None:
         """Call ``validate_schema`` for a table, on a sync or async engine.
@@ -474,20 +385,13 @@ class SqlAlchemyOutboxStore:
         warning if row-level security may hide rows from this user.
         """
         tables = (self.table, self.archive) if table is None else (table,)
-        self._validate_schemas([checked for checked in tables if checked is not None])
-
-    def _validate_schemas(self, tables: Sequence[sa.Table]) -> None:
-        def validate(engine: sa.Engine) -> None:
-            with interruptible(engine):
-                validate_tables(engine, tables)
-
-        self._store_transactions.pool.run(validate)
+        self.internals.validate_schemas([checked for checked in tables if checked is not None])
 
     def close(self) -> None:
         """Close the store's separate pool and threads, if any. The store remains usable."""
-        if self._notifier is not None:
-            self._notifier.close()
-        self._store_transactions.pool.close()
+        if self.internals.notifier is not None:
+            self.internals.notifier.close()
+        self.internals.transactions.pool.close()
         self._is_released = False
 
     def _reset_pool_after_fork(self) -> None:
@@ -515,14 +419,14 @@ class SqlAlchemyOutboxStore:
         self, update: Callable[[sa.Connection], int], *, is_one_statement: bool
     ) -> int:
         """Run ``update`` atomically."""
-        transactions = self._store_transactions
-        with self._claimer.outages.watching():
+        transactions = self.internals.transactions
+        with self.internals.claimer.outages.watching():
             if not is_one_statement:
                 return transactions.write(update)
             return transactions.single(update, otherwise=transactions.write)
 
     def _entries(self, statement: Sql, parameters: Mapping[str, object]) -> list[OutboxEntry]:
-        return self._store_transactions.read(
+        return self.internals.transactions.read(
             lambda connection: [
                 entry_of(row) for row in statement.execute(connection, parameters).all()
             ]

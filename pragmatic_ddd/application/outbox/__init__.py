@@ -10,6 +10,7 @@ before they send it::
     relay/                       sends messages left by a crash, an outage or a full queue
         loop                     starts, stops and schedules the rounds
         batches                  one round: claim a batch, send it, record the results
+        collaborators            what an ``Application`` adds to its relay
         heartbeat                liveness and readiness
         maintenance              retention, rescheduling of blocked rows, backlog metrics
     confirmation                 with change data capture: marks what the connector has sent

@@ -92,13 +92,13 @@ class WatchedStore(SqlAlchemyOutboxStore):
 
         dialect.do_commit = watched_commit  # type: ignore[method-assign,assignment]
         sa.event.listen(self.engine, "commit", self._before_commit)
-        claimer = self._claimer
-        self._claimer = _WatchedClaimer(
+        claimer = self.internals.claimer
+        self.internals.claimer = _WatchedClaimer(
             claimer.dialect, claimer.transactions, claimer.outages, failpoints=self.failpoints
         )
         trap = self.failpoints.trap
         if trap is not None and trap.point in [f"{verb}.uncommitted" for verb in _RESULT_VERBS]:
-            self._store_transactions._settings.use_autocommit = lambda _: False
+            self.internals.transactions._settings.use_autocommit = lambda _: False
 
     def store_in(
         self,

@@ -345,7 +345,7 @@ def test_idle_connections_that_went_silent_block_neither_relay_nor_shutdown(driv
             async with app.lifespan():
                 await place(app, Order(id=1))
                 await asyncio.to_thread(
-                    app.store._store_transactions.pool.run, hold_two_connections
+                    app.store.internals.transactions.pool.run, hold_two_connections
                 )
                 gate.drop_open_connections()
                 if then == "publish":

@@ -25,6 +25,7 @@ from pragmatic_ddd.ports import (
     IEventMetrics,
     IEventSerializer,
     IOutboxStore,
+    IStoredEventPublisher,
 )
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager, InMemoryOutboxStore
@@ -174,6 +175,18 @@ def test_the_applications_registrations_take_precedence(*, before: bool) -> None
     relay: OutboxRelay = container.resolve(OutboxRelay)
     assert relay.metrics is metrics
     assert relay.config is config
+
+
+@pytest.mark.parametrize("service", [OutboxRelay, EagerOutboxPublisher])
+def test_a_subclass_of_a_sender_needs_no_internal_registration(container, service) -> None:
+    @attrs.define(kw_only=True, eq=False)
+    class Subclass(service):
+        clock: IClock
+
+    container.register(IStoredEventPublisher, instance=container.resolve(IEventManager))
+    container.register(service, Subclass)
+
+    assert container.resolve(service).clock is container.resolve(IClock)
 
 
 def test_ignored_headers_are_reported(caplog) -> None:

@@ -70,8 +70,8 @@ def in_operations(_shop, engine, work):
 
 def in_store(_shop, engine, work):
     store = SqlAlchemyOutboxStore(engine, outbox_message)
-    with contextlib.closing(store._store_transactions.pool):
-        store._store_transactions.write(work)
+    with contextlib.closing(store.internals.transactions.pool):
+        store.internals.transactions.write(work)
 
 
 def in_session(shop, engine, work):

@@ -68,7 +68,7 @@ def statuses_while_marking(outbox, store, results):
 
 
 def setting_in_single(store, name):
-    transactions = store._store_transactions
+    transactions = store.internals.transactions
     query = sa.select(sa.func.current_setting(name))
     return transactions.single(
         lambda connection: connection.scalar(query), otherwise=transactions.write
@@ -133,7 +133,7 @@ def test_one_statement_marks_rows_through_pgbouncer(
 
 def test_a_lost_prepared_statement_is_repeated_in_a_transaction(new_store):
     connect_args = {"prepared_statement_name_func": lambda: uuid.uuid4().hex}
-    transactions = new_store("asyncpg", connect_args=connect_args)._store_transactions
+    transactions = new_store("asyncpg", connect_args=connect_args).internals.transactions
 
     def lose_statement(connection):
         for statement in ("SELECT 1", "DEALLOCATE ALL", "SELECT 1"):
@@ -147,7 +147,7 @@ def test_a_lost_prepared_statement_is_repeated_in_a_transaction(new_store):
 def test_set_local_in_a_begin_listener_applies(outbox, has_options):
     engine = outbox.engine.execution_options(tenant="a") if has_options else outbox.engine
     store = SqlAlchemyOutboxStore(engine, outbox.table)
-    assert store._store_transactions.can_autocommit
+    assert store.internals.transactions.can_autocommit
 
     @sa.event.listens_for(outbox.engine, "begin")
     def select_tenant(connection):

@@ -173,7 +173,7 @@ class Process:
 
     def claim_row(self, stored: StoredMessage) -> None:
         """Claim a committed outbox row, as the eager publisher does."""
-        claimed = self.app.store._claim_lone(stored, lease=LEASE)
+        claimed = self.app.store.internals.claim_lone(stored, lease=LEASE)
         if claimed is None:
             claimed = self.app.store.claim([stored.id], lease=LEASE)
         self.messages += claimed
@@ -192,7 +192,7 @@ class Process:
             claims=self._requests(),
             retention=dt.timedelta.max,  # the ids are from 1970
         )
-        copied = self.app.store._copy_due(statement)
+        copied = self.app.store.internals.copy_due(statement)
         self.queues += copied.queues
         return not copied.needs_claim
 

@@ -125,7 +125,7 @@ def find_chain(
         _Search(connection, store.table, subscribers if is_durable else None, chain).run(until_id)
         return chain
 
-    return store._store_transactions.read(read)  # noqa: SLF001  # internal to this adapter
+    return store.internals.transactions.read(read)
 
 
 @attrs.frozen

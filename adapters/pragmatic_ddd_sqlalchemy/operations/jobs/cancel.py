@@ -81,7 +81,7 @@ class JobCancellation:
         self._store = subscribers.store
         self._tables = subscribers.tables
         self._batch_size = subscribers.batch_size
-        self._transactions = self._store._store_transactions  # noqa: SLF001  # same adapter
+        self._transactions = self._store.internals.transactions
         self._subscriber = subscriber
         self._group = (
             subscribers.group if subscriber is None else subscribers.named(subscriber).group
@@ -257,7 +257,7 @@ class JobCancellation:
             self._deleted_timers.update(self._transactions.write(delete))
         rows = [job.outbox_row for job in unshared if job.outbox_row is not None]
         if unsent := [row["id"] for row in rows if self._is_for_relay(row)]:
-            self._in_doubt.update(self._store._skip_unclaimed(unsent, note))  # noqa: SLF001
+            self._in_doubt.update(self._store.internals.skip_unclaimed(unsent, note))
         deliveries: dict[tuple[str, str], list[DeliveryReference]] = defaultdict(list)
         for job in jobs:
             for row in self._own_deliveries(job):

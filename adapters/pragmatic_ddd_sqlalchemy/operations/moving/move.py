@@ -377,4 +377,4 @@ class SubscriberMove:
 
     @property
     def _transactions(self) -> StoreTransactions:
-        return self.store._store_transactions  # noqa: SLF001  # internal to this adapter
+        return self.store.internals.transactions

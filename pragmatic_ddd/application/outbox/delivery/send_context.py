@@ -4,21 +4,14 @@ It is passed in a context variable, so it also reaches an event manager behind a
 """
 
 import time
-from abc import abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
-from typing import Protocol
 
 import attrs
 
-from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.outbox.store_internals import internals_of
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
-
-
-class _IReceiptStore(Protocol):
-    @abstractmethod
-    def _latest_topics(self, broker: str) -> Collection[str]: ...
 
 
 @attrs.define(eq=False)
@@ -44,9 +37,8 @@ class SendContext:
         Raises:
             OutboxStoreError: The database failed.
         """
-        if not offers(self.store, _IReceiptStore):
-            return ()
-        return self.store._latest_topics(broker)  # noqa: SLF001
+        internals = internals_of(self.store)
+        return () if internals is None else internals.latest_topics(broker)
 
     def waited_seconds(self, aggregate_ids: Collection[str]) -> float:
         """Return the age of the oldest message that the call sends for these aggregates."""

@@ -19,6 +19,7 @@ from typing import TypeVar, cast
 import attrs
 
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
+from pragmatic_ddd.application.outbox.store_internals import INTERNALS
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
@@ -149,10 +150,12 @@ class _LimitedStore:
     _path: PublishPath
     _timeout: dt.timedelta
     # Longer timeouts for methods that timed out, so that a slow statement eventually completes.
-    _extended: dict[str, dt.timedelta] = attrs.field(factory=dict, init=False)
+    _extended: dict[str, dt.timedelta] = attrs.field(factory=dict)
 
     def __getattr__(self, name: str) -> object:
         member = getattr(self._store, name)
+        if name == INTERNALS:
+            return attrs.evolve(self, store=member)
         return functools.partial(self._call, name, member) if callable(member) else member
 
     def _call(
@@ -180,7 +183,7 @@ class _LimitedStore:
         _logger.warning(
             "outbox %s: the database did not complete %s within %g s (outbox.store-timeout); %s",
             self._path,
-            name.lstrip("_"),
+            name,
             call.timeout.total_seconds(),
             "reconnecting" if is_interrupted else "the call cannot be interrupted, still waiting",
         )

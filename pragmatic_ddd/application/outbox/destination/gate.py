@@ -25,6 +25,7 @@ from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.destination import rule
 from pragmatic_ddd.application.outbox.destination.identity import Destination, destination_of
 from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
+from pragmatic_ddd.application.outbox.store_internals import internals_of
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner
 from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.application.process import reset_in_child
@@ -58,7 +59,7 @@ class IDestinationRecords(Protocol):
 
 @attrs.define(eq=False)
 class DestinationGates:
-    """The gates of one store, which it offers as ``destination_gates``.
+    """The gates of one store, which it offers as ``internals.destination_gates``.
 
     Attributes:
         records: The outbox's record.
@@ -328,7 +329,7 @@ def gate_for(
     store: object, publisher: object, config: OutboxRelayConfig, metrics: IEventMetrics
 ) -> DestinationGate | None:
     """Return a sender's gate, or ``None`` if its store or event manager cannot be checked."""
-    gates = getattr(store, "destination_gates", None)
+    gates = getattr(internals_of(store), "destination_gates", None)
     if not isinstance(gates, DestinationGates) or mode_of(store) is not OutboxMode.RELAY:
         return None
     own = destination_of(publisher, config)

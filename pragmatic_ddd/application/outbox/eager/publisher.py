@@ -32,7 +32,6 @@ from pragmatic_ddd.application.arguments import check_type, implements, is_calla
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.config import (
-    BULK_SIZE,
     EagerPoolConfig,
     OutboxRelayConfig,
     mode_of,
@@ -52,6 +51,12 @@ from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog, 
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
 from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane, Lane
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
+from pragmatic_ddd.application.outbox.relay_progress import RelayProgress
+from pragmatic_ddd.application.outbox.store_internals import (
+    IStoreInternals,
+    internals_of,
+    may_bypass_claim,
+)
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.application.permanent_failures import needs_reminder
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
@@ -59,7 +64,7 @@ from pragmatic_ddd.application.threads import join_all, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, PragmaticError
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
-from pragmatic_ddd.ports.outbox import IGuardedStore, ILoneClaimStore, IOutboxStore
+from pragmatic_ddd.ports.outbox import IGuardedStore, IOutboxStore
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT, OutboxClaim, current_claims
 from pragmatic_ddd.ports.outbox_message import (
     ClaimedMessage,
@@ -77,9 +82,17 @@ _JOIN_MARGIN = dt.timedelta(seconds=1)
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=5))
 
 
-# Waits until a relay round that began after the first monotonic time has found nothing to send.
-# It returns false at the second.
-DrainRelay = Callable[[float, float], bool]
+@attrs.frozen(kw_only=True, eq=False)
+class EagerCollaborators:
+    """What an ``Application`` adds to its eager publisher. A hand-wired one has the defaults.
+
+    Attributes:
+        bulk_size: A commit with this many messages is a bulk, which must not delay other commits.
+        relay_progress: That of the relay in this process, which can then take the bulks.
+    """
+
+    bulk_size: float = math.inf
+    relay_progress: RelayProgress | None = None
 
 
 def _no_relay() -> None: ...
@@ -118,6 +131,9 @@ class EagerOutboxPublisher:
     metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
     wake_relay: Callable[[], None] = attrs.field(default=_no_relay, validator=is_callable())
     monotonic: Callable[[], float] = time.monotonic
+    _collaborators: EagerCollaborators = attrs.field(
+        factory=EagerCollaborators, alias="_collaborators", repr=False
+    )
     _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
     _gate: DestinationGate | None = attrs.field(init=False, repr=False)
     _delivery: LaneDelivery = attrs.field(init=False)
@@ -126,8 +142,8 @@ class EagerOutboxPublisher:
     _threads: list[threading.Thread] = attrs.field(init=False)
     _worker_count: int = attrs.field(init=False)  # without those that were replaced
     _is_held: bool = attrs.field(default=False, init=False)
-    _bulk_size: float = attrs.field(default=math.inf, init=False)
-    _drain_relay: DrainRelay | None = attrs.field(default=None, init=False)
+    # The progress of the relay, if it takes the bulks.
+    _bulk_relay: RelayProgress | None = attrs.field(default=None, init=False)
     # When the last bulk went to the relay, and whether a lane was holding back part of it.
     _bulk_left_at: float = attrs.field(init=False)
     _is_bulk_blocked: bool = attrs.field(init=False)
@@ -149,6 +165,8 @@ class EagerOutboxPublisher:
             store=self._limited_store,
             monotonic=self.monotonic,
         )
+        if self._collaborators.relay_progress is not None and self._is_relay_as_fast():
+            self._bulk_relay = self._collaborators.relay_progress
         self._reset()
         reset_in_child(self._reset)
 
@@ -160,17 +178,10 @@ class EagerOutboxPublisher:
         self._bulk_left_at = -math.inf
         self._is_bulk_blocked = False
 
-    def _separate_bulks(self, drain_relay: DrainRelay | None) -> None:
-        """Keep bulks from delaying other commits. ``Application`` calls this.
-
-        Args:
-            drain_relay: Waits for the relay of this process, if it runs one.
-        """
-        self._bulk_size = BULK_SIZE
-        # With a custom event manager, the relay may send one message at a time.
+    def _is_relay_as_fast(self) -> bool:
+        """With a custom event manager, the relay may send one message at a time."""
         sends_batches = is_pipelined(self.publisher) or publishes_runs(self.publisher)
-        if sends_batches or self._delivery.concurrency() >= self.pool.workers:
-            self._drain_relay = drain_relay
+        return sends_batches or self._delivery.concurrency() >= self.pool.workers
 
     def reserve(self, count: int) -> Reservation | None:
         """Reserve queue capacity for events that are about to be inserted.
@@ -258,15 +269,15 @@ class EagerOutboxPublisher:
         """A script that exits after its commit expects a bulk to be sent like any other message."""
         now = time.monotonic()
         is_recent = now - self._bulk_left_at < self.config.grace.total_seconds()
-        if self._drain_relay is None or not is_recent:
+        if self._bulk_relay is None or not is_recent:
             return True
         if not self._is_bulk_blocked:
-            return self._drain_relay(self._bulk_left_at, deadline)
+            return self._bulk_relay.wait_until_drained(self._bulk_left_at, deadline)
         self._wake_relay()  # the lanes have ended, so only a new round can find the rest
-        return self._drain_relay(now, deadline)
+        return self._bulk_relay.wait_until_drained(now, deadline)
 
     def _is_for_relay(self, count: int) -> bool:
-        return count >= self._bulk_size and self._drain_relay is not None
+        return count >= self._collaborators.bulk_size and self._bulk_relay is not None
 
     def _announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
         token = None if reservation is None else reservation.claim_token
@@ -282,7 +293,7 @@ class EagerOutboxPublisher:
             self._bulk_left_at = time.monotonic()
             self._wake_relay()  # not counted, because the metric would report an overload
             return
-        is_bulk = len(stored) >= self._bulk_size
+        is_bulk = len(stored) >= self._collaborators.bulk_size
         if self._queue.put(stored, token=token, give_up_at=self._end_of_grace(), is_bulk=is_bulk):
             self._start_threads()
             return
@@ -370,7 +381,7 @@ class EagerOutboxPublisher:
         return Coordinator(
             queue=queue,
             store=self._limited_store,
-            uses_lone_claims=_defines_both_claims(self.store),
+            lone_claims=internals_of(self._limited_store) if may_bypass_claim(self.store) else None,
             config=self.config,
             health=self.health,
             metrics=self.metrics,
@@ -497,7 +508,7 @@ class Coordinator:
     Attributes:
         queue: The queue shared by all of the publisher's threads.
         store: The outbox store.
-        uses_lone_claims: Whether ``ILoneClaimStore`` may replace the store's ``claim``.
+        lone_claims: Claims a single row faster, if it may replace the store's ``claim``.
         config: Provides the lease and the batch size for claims.
         health: Suspends claiming while the broker is unavailable.
         metrics: Counts results and errors.
@@ -507,7 +518,7 @@ class Coordinator:
 
     queue: EagerQueue
     store: IOutboxStore
-    uses_lone_claims: bool
+    lone_claims: IStoreInternals | None
     config: OutboxRelayConfig
     health: BrokerHealth
     metrics: IEventMetrics
@@ -618,8 +629,8 @@ class Coordinator:
     def _claim_rows(self, wanted: Sequence[DueClaim]) -> list[ClaimedMessage]:
         rows = [row for request in wanted for row in request.ids]
         first = wanted[0].first
-        if self.uses_lone_claims and rows == [first.id] and offers(self.store, ILoneClaimStore):
-            claimed = self.store._claim_lone(first, lease=self.config.lease)  # noqa: SLF001
+        if self.lone_claims is not None and rows == [first.id]:
+            claimed = self.lone_claims.claim_lone(first, lease=self.config.lease)
             if claimed is not None:
                 return claimed
         return self.store.claim(rows, lease=self.config.lease)
@@ -654,11 +665,3 @@ class Coordinator:
             error,
             exc_info=not known,
         )
-
-
-def _defines_both_claims(store: IOutboxStore) -> bool:
-    """A subclass or a wrapper that overrides only ``claim`` expects to see every claim."""
-    for cls in type(store).__mro__:
-        if "_claim_lone" in vars(cls):
-            return getattr(store.claim, "__func__", None) is vars(cls).get("claim")
-    return False

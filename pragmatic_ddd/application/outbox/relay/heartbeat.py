@@ -13,6 +13,7 @@ from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.delivery.results import Batch, Sender
 from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery
+from pragmatic_ddd.application.outbox.store_internals import INTERNALS
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 
@@ -94,7 +95,7 @@ class Heartbeat:
         finally:
             self._progress_at = time.monotonic()
             del calls[call]
-        if name in ("claim_pending", "_has_due_rows", "_copy_due"):
+        if name in ("claim_pending", "has_due_rows", "copy_due"):
             self._claim_problem = None
             if self._round_problem == "starting":  # the first round may take long
                 self._round_problem = None
@@ -126,6 +127,8 @@ class _Intercepted:
 
     def __getattr__(self, name: str) -> object:
         member = getattr(self._target, name)
+        if name == INTERNALS:
+            return _Intercepted(member, self._call)
         return functools.partial(self._call, name, member) if callable(member) else member
 
 

@@ -12,7 +12,6 @@ coordinate only through their claims, so any number can run on any number of hos
 
 import datetime as dt
 import logging
-import math
 import threading
 import time
 from collections.abc import Callable
@@ -35,7 +34,8 @@ from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery, del
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
-from pragmatic_ddd.application.outbox.relay.copying import CopyRounds, ICopier
+from pragmatic_ddd.application.outbox.relay.collaborators import RelayCollaborators
+from pragmatic_ddd.application.outbox.relay.copying import CopyRounds
 from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from pragmatic_ddd.application.outbox.relay.subscriber_check import warn_of_no_subscribers
@@ -56,7 +56,6 @@ _logger = logging.getLogger(__name__)
 _ZERO = dt.timedelta()
 _MIN_SLEEP = dt.timedelta(milliseconds=1)
 _REFUSED_SLEEP = dt.timedelta(seconds=1)
-_DRAIN_POLL_SECONDS = 0.005
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -89,6 +88,9 @@ class OutboxRelay:
     health: BrokerHealth = attrs.field(factory=BrokerHealth, validator=of_type(BrokerHealth))
     metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
     monotonic: Callable[[], float] = time.monotonic
+    _collaborators: RelayCollaborators = attrs.field(
+        factory=RelayCollaborators, alias="_collaborators", repr=False
+    )
     _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
     _gate: DestinationGate | None = attrs.field(init=False, repr=False)
     _heartbeat: Heartbeat = attrs.field(init=False, repr=False)
@@ -96,13 +98,10 @@ class OutboxRelay:
     _pace: "RelayPace" = attrs.field(init=False)
     _wake_up: WakeUp = attrs.field(init=False)
     _stopping: bool = attrs.field(default=False, init=False)
-    # The start of the last round that found nothing to send.
-    _drained_at: float = attrs.field(default=-math.inf, init=False)
     # Reentrant: a signal handler may call shutdown() in the thread that runs the relay.
     _running: threading.RLock = attrs.field(init=False)
     _is_running: bool = attrs.field(init=False)
-    # ``Application`` clears it, because it has its own warning.
-    _checks_subscribers: bool = attrs.field(default=True, init=False, repr=False)
+    _is_subscriber_check_due: bool = attrs.field(init=False, repr=False)
     _rounds: RelayRounds = attrs.field(init=False)
     _copies: CopyRounds | None = attrs.field(default=None, init=False, repr=False)
     _expects_rows: bool = attrs.field(default=False, init=False, repr=False)
@@ -121,12 +120,22 @@ class OutboxRelay:
             retention=self.config.retention,
             monotonic=self.monotonic,
         )
+        collaborators = self._collaborators
         self._pace = RelayPace(
-            poll_interval=PollInterval(self.config.poll_interval, monotonic=self.monotonic),
+            poll_interval=PollInterval(
+                self.config.poll_interval,
+                is_adaptive=collaborators.polls_sooner,
+                is_postponed=collaborators.has_backlog or (lambda: False),
+                monotonic=self.monotonic,
+            ),
             store=self._limited_store,
             health=self.health,
             maintenance=self._maintenance,
         )
+        if collaborators.new_copier is not None:
+            copier = collaborators.new_copier(self._limited_store, self.wake)
+            self._copies = CopyRounds(copier=copier, config=self.config, metrics=self.metrics)
+        self._is_subscriber_check_due = collaborators.checks_subscribers
         self._reset()
         reset_in_child(self._reset)
 
@@ -246,34 +255,6 @@ class OutboxRelay:
             return ComponentHealth.not_ready("stopping" if self._stopping else "starting")
         return ComponentHealth.not_live("not running")
 
-    def _poll_sooner_after_events(self, *, unless: Callable[[], bool] = lambda: False) -> None:
-        """Poll more often than ``config.poll_interval`` for five seconds after each message.
-
-        ``Application`` calls this if it has no eager publisher, whose rows the relay would take.
-
-        Args:
-            unless: Returns whether a new message would have to wait anyway. Call ``wake`` when that
-                is no longer so.
-        """
-        self._pace.poll_interval.is_adaptive = True
-        self._pace.poll_interval.is_postponed = unless
-
-    def _copy_with(self, new_copier: Callable[[IOutboxStore], ICopier]) -> None:
-        """Let ``run`` bypass the publisher where it can. ``Application`` calls this."""
-        copier = new_copier(self._limited_store)
-        self._copies = CopyRounds(copier=copier, config=self.config, metrics=self.metrics)
-
-    def _wait_until_drained(self, since: float, deadline: float) -> bool:
-        """Wait for a round that begins at ``since`` or later, and finds nothing to send.
-
-        Both times are monotonic. Return ``False`` at the deadline, or if the relay stops.
-        """
-        while self._drained_at < since:
-            if self._stopping or time.monotonic() > deadline:
-                return False
-            time.sleep(_DRAIN_POLL_SECONDS)
-        return True
-
     def wake(self) -> None:
         """End the relay's current sleep. This only reduces latency; polling finds every message."""
         self._expects_rows = True
@@ -285,6 +266,7 @@ class OutboxRelay:
         This takes no lock, so a signal handler can call it whichever thread runs the relay.
         """
         self._stopping = True
+        self._collaborators.progress.is_stopping = True
         self._wake_up.notify()
 
     def shutdown(self, timeout: dt.timedelta = dt.timedelta(seconds=30)) -> bool:
@@ -336,8 +318,8 @@ class OutboxRelay:
         _logger.info("outbox relay has stopped")
 
     def _check_subscribers_once(self) -> None:
-        if self._checks_subscribers:
-            self._checks_subscribers = False
+        if self._is_subscriber_check_due:
+            self._is_subscriber_check_due = False
             warn_of_no_subscribers(self.store, self.publisher)
 
     def _run_rounds(self) -> None:
@@ -361,7 +343,7 @@ class OutboxRelay:
         """Run one round, and return the delay until the next."""
         if self._gate is not None and not self._gate.may_claim():
             self._rounds.end()
-            self._drained_at = time.monotonic()
+            self._collaborators.progress.drained_at = time.monotonic()
             return _REFUSED_SLEEP
         self._check_subscribers_once()
         copies = self._copies
@@ -377,7 +359,7 @@ class OutboxRelay:
         began_at = time.monotonic()
         done = self._rounds.next(may_prefetch=may_prefetch)
         if not done.claimed:
-            self._drained_at = began_at
+            self._collaborators.progress.drained_at = began_at
         return self._after_round(done)
 
     def _copy_round(self, copies: CopyRounds) -> dt.timedelta:
@@ -387,7 +369,7 @@ class OutboxRelay:
         expects_rows = self._expects_rows
         self._expects_rows = False
         if not (expects_rows or copies.copier.has_due_rows()):
-            self._drained_at = began_at
+            self._collaborators.progress.drained_at = began_at
             return self._after_round(RelayRound())
         copied = copies.next()
         count = 0 if copied is None else len(copied.event_types)
@@ -399,7 +381,7 @@ class OutboxRelay:
         if copied.is_full:
             self._expects_rows = True
             return copies.remaining_pause()
-        self._drained_at = began_at
+        self._collaborators.progress.drained_at = began_at
         return self._pace.delay_until(copied.next_in)
 
     def _after_round(self, done: RelayRound) -> dt.timedelta:

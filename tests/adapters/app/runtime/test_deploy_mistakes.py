@@ -326,7 +326,7 @@ def test_an_expected_job_causes_no_warning(shop, staging, caplog, settings):
 
 def of_an_old_release(app):
     """Releases before 0.8.0 ignore the destination of the outbox."""
-    app.store.destination_gates = None
+    app.store.internals.destination_gates = None
     return app
 
 

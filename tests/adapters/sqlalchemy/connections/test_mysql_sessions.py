@@ -81,7 +81,7 @@ def keep_busy(store, timeout=A_MINUTE):
     """Write until the connection keeps its idle limit, and return its session id."""
     with store_call(timeout):
         for _ in range(10):
-            session_id = store._store_transactions.write(scalar(SESSION_ID))
+            session_id = store.internals.transactions.write(scalar(SESSION_ID))
     return session_id
 
 
@@ -122,7 +122,7 @@ def on_begin(engine, statement):
 @every_driver
 def test_the_outbox_store_sends_no_settings_and_no_empty_endings(new_store, driver):
     store = new_store(driver)
-    transactions = store._store_transactions
+    transactions = store.internals.transactions
     keep_busy(store)
 
     def single(work):
@@ -152,7 +152,7 @@ def test_the_applications_connections_keep_their_settings(outbox, new_store):
 
     keep_busy(store)
 
-    assert store._store_transactions.read(scalar(sa.text("SELECT @@autocommit"))) == 1
+    assert store.internals.transactions.read(scalar(sa.text("SELECT @@autocommit"))) == 1
     with store.engine.connect() as connection:
         assert connection.execute(SETTINGS).one() == original
         store.store_in(connection, [a_message()])
@@ -201,7 +201,7 @@ def test_every_read_runs_in_a_transaction(new_store, is_undone):
         connection.exec_driver_sql("RELEASE SAVEPOINT probe")  # fails in autocommit
         return connection.scalar(SESSION_ID)
 
-    session_ids = {store._store_transactions.read(read) for _ in range(3)}
+    session_ids = {store.internals.transactions.read(read) for _ in range(3)}
 
     assert len(session_ids) == 1
 
@@ -242,11 +242,11 @@ def test_settings_that_the_engine_undoes_are_repeated(outbox, new_store, results
         return connection.scalar(WAIT_TIMEOUT)
 
     with store_call(A_MINUTE):
-        assert store._store_transactions.write(read_unlocked) == 60
+        assert store.internals.transactions.write(read_unlocked) == 60
         store.mark_sent(results)
 
     assert statuses(outbox) == ["SENT"]
-    assert not store._store_transactions.can_autocommit
+    assert not store.internals.transactions.can_autocommit
 
 
 @pytest.mark.parametrize("statement", ["START TRANSACTION", "SET autocommit = 0"])
@@ -272,8 +272,8 @@ def test_checkout_listeners_run_for_every_call(new_store):
 
     tenant = "second"
 
-    assert store._store_transactions.read(scalar(sa.text("SELECT @tenant"))) == "second"
-    assert store._store_transactions.can_autocommit
+    assert store.internals.transactions.read(scalar(sa.text("SELECT @tenant"))) == "second"
+    assert store.internals.transactions.can_autocommit
 
 
 def test_the_server_ends_an_idle_transaction_under_a_kept_limit(outbox, new_store):
@@ -287,7 +287,7 @@ def test_the_server_ends_an_idle_transaction_under_a_kept_limit(outbox, new_stor
 
     # The watch is not entered, because a frozen process cannot interrupt itself.
     with store_call(limit), pytest.raises(OutboxStoreError):
-        store._store_transactions.write(freeze)
+        store.internals.transactions.write(freeze)
 
 
 def test_a_shorter_limit_of_the_application_stays(new_store):
@@ -295,18 +295,18 @@ def test_a_shorter_limit_of_the_application_stays(new_store):
     keep_busy(store)
 
     with store_call(A_MINUTE):
-        assert store._store_transactions.write(scalar(WAIT_TIMEOUT)) == 50
+        assert store.internals.transactions.write(scalar(WAIT_TIMEOUT)) == 50
 
 
 def test_a_direct_call_has_no_idle_limit(new_store):
     store = new_store(connect_args={"init_command": "SET SESSION wait_timeout = 500"})
     keep_busy(store)
 
-    assert store._store_transactions.write(scalar(WAIT_TIMEOUT)) == 500
+    assert store.internals.transactions.write(scalar(WAIT_TIMEOUT)) == 500
 
 
 def test_a_rarely_used_connection_stays_open(new_store, clock):
-    transactions = new_store()._store_transactions
+    transactions = new_store().internals.transactions
     session_ids = set()
 
     for _ in range(12):
@@ -355,7 +355,9 @@ def test_pre_ping_replaces_a_lost_connection_and_the_new_one_is_set_up(outbox, n
     assert store.mark_sent(results) == 1
 
     assert keep_busy(store) != session_id
-    settings = store._store_transactions.read(lambda connection: connection.execute(SETTINGS).one())
+    settings = store.internals.transactions.read(
+        lambda connection: connection.execute(SETTINGS).one()
+    )
     assert settings == (1, 60, "READ-COMMITTED")
 
 

@@ -250,7 +250,7 @@ def test_a_timeout_does_not_end_the_wait_of_a_mariadb_commit(tmp_path, monkeypat
         store.table.create(engine)
         SqlAlchemyOutboxStore(engine).store([a_message()])
         store.backlog()  # the first call on a connection always has a transaction
-        transactions = store._store_transactions
+        transactions = store.internals.transactions
         run = transactions.write
         if ending == "autocommit":
             run = functools.partial(transactions.single, otherwise=pytest.fail)

@@ -44,7 +44,7 @@ def check_takeover(outbox, frozen, before_freezing=lambda _: None):
 
     # The watch is not entered, because a frozen process cannot interrupt itself.
     with store_call(dt.timedelta(seconds=1)), pytest.raises(OutboxStoreError) as raised:
-        frozen._store_transactions.write(freeze)
+        frozen.internals.transactions.write(freeze)
     assert raised.value.retryable
 
 
@@ -79,7 +79,7 @@ def test_the_applications_limit_is_never_raised_and_is_restored(outbox, own_seco
         connection.exec_driver_sql(setting)
 
     with store_call(A_MINUTE):
-        limit = outbox.store()._store_transactions.write(lambda inner: inner.scalar(query))
+        limit = outbox.store().internals.transactions.write(lambda inner: inner.scalar(query))
 
     assert limit == min(own_seconds, 60)
     with outbox.engine.connect() as connection:

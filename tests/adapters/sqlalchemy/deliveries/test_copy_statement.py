@@ -73,7 +73,7 @@ class Relay:
 
     def copy(self, *claims, **limits):
         request = CopyRequest(**{"limit": 100, "max_bytes": 10_000} | limits)
-        return self.outbox._copy_due(
+        return self.outbox.internals.copy_due(
             lambda connection: self.store.copy_in(connection, request, claims, 2 * HOUR)
         )
 

@@ -295,7 +295,7 @@ def test_a_resumed_claim_does_not_undo_a_concurrent_return_to_earlier_rows(
 
     def take_after_another_claim(*arguments):
         monkeypatch.setattr(claims.Claimer, "_take", take)
-        long_backlog._claimer._resume_until = 0.0
+        long_backlog.internals.claimer._resume_until = 0.0
         assert _claim_one(long_backlog) == ["late"]
         return take(*arguments)
 

@@ -172,7 +172,9 @@ def test_a_silent_connection_is_replaced(outbox, driver, monkeypatch, caplog):
         gate() as opened,
         store_on(driver, outbox.table, opened.port) as store,
         store_on("psycopg", outbox.table) as direct,
-        listener.Listener(store.engine, store.table, direct._notifier, lambda: wakes.append(None)),
+        listener.Listener(
+            store.engine, store.table, direct.internals.notifier, lambda: wakes.append(None)
+        ),
     ):
         await_listening(wakes)
         opened.drop_open_connections()

@@ -1,6 +1,7 @@
 """Byte limits, the store timeout and retention, independent of the database."""
 
 import threading
+import types
 
 import attrs
 
@@ -82,6 +83,18 @@ def test_an_overdue_call_of_any_store_is_reported_and_gets_more_time_next(caplog
     assert "cannot be interrupted" in caplog.text
     assert timeouts == [0.05, 0.1]
     assert current_store_call.get() is None
+
+
+def test_the_timeout_and_the_heartbeat_cover_the_internals_of_a_store():
+    class Store(ConcurrentStore):
+        internals = types.SimpleNamespace(copy_due=current_store_call.get)
+
+    relay = relay_over(Store(), {"outbox.store-timeout": "5s"})
+
+    call = relay._limited_store.internals.copy_due()
+
+    assert call.timeout.total_seconds() == 5
+    assert relay._heartbeat.check().is_ready
 
 
 def test_run_maintenance_purges_everything_past_retention_each_time():

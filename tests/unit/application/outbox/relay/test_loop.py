@@ -14,6 +14,7 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelayConfig,
     RelayRound,
 )
+from pragmatic_ddd.application.outbox.relay.collaborators import RelayCollaborators
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports import (
     ClaimedMessage,
@@ -298,9 +299,13 @@ def test_on_request_it_polls_sooner_after_a_message_but_not_before(
 ) -> None:
     def new_relay() -> OutboxRelay:
         config = OutboxRelayConfig(poll_interval=POLL)
-        relay = OutboxRelay(store=store, publisher=publisher, config=config, monotonic=lambda: 1.0)
-        relay._poll_sooner_after_events()
-        return relay
+        return OutboxRelay(
+            store=store,
+            publisher=publisher,
+            config=config,
+            monotonic=lambda: 1.0,
+            _collaborators=RelayCollaborators(polls_sooner=True),
+        )
 
     assert pauses_of(new_relay(), rounds=2) == [POLL, POLL]
     store.store([a_message()])
