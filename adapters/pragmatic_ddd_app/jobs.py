@@ -18,13 +18,11 @@ from pragmatic_ddd_app.declarations.read_model_effects import reject_in_read_mod
 from pragmatic_ddd_app.registry.job_subscribers import JobSubscribers, no_subscriber_error
 from pragmatic_ddd_app.session_arguments import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_app.wiring.arguments import checked_headers
-from pragmatic_ddd_app.wiring.awaiting import not_awaitable
 from pragmatic_ddd_sqlalchemy.outbox import record_message
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.timers.scheduled_jobs import JOB_TIMER, with_own_key
 
 
-@not_awaitable
 def enqueue(
     session: SessionOrUnitOfWork,
     job: Job,
@@ -92,7 +90,6 @@ def enqueue(
     return message.message_id
 
 
-@not_awaitable
 def cancel_job(session: SessionOrUnitOfWork, job_class: type[Job], key: AnyId) -> None:
     """Cancel a job that was enqueued with ``after`` or ``at``, once the session commits.
 

@@ -16,11 +16,9 @@ from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd_app.session_arguments import SessionOrUnitOfWork, outbox_of, sync_session_of
 from pragmatic_ddd_app.wiring.arguments import checked_headers
-from pragmatic_ddd_app.wiring.awaiting import not_awaitable
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 
-@not_awaitable
 def record_event(
     session: SessionOrUnitOfWork,
     instance: object,

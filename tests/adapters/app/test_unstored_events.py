@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import copy
-import functools
 import gc
 import pickle
 import weakref
@@ -355,37 +354,6 @@ def test_async_code_is_reported_only_if_it_forgets_to_commit(app, reported, kind
         return found
 
     assert asyncio.run(main()) == {None: EVERYTHING, "abandoned": {JOB}}
-
-
-def test_awaiting_a_function_that_sends_no_statement_names_the_mistake(app):
-    async def main(session):
-        for _ in range(20):  # Python rewrites the bytecode of a call that is repeated
-            with pytest.raises(TypeError, match=r"enqueue\(\) is not a coroutine"):
-                await enqueue(session, Write(label=""), after=HOUR)
-        with pytest.raises(TypeError, match=r"cancel_job\(\) is not a coroutine"):
-            await cancel_job(session, Write, 1)
-        with pytest.raises(TypeError, match=r"record_event\(\) is not a coroutine"):
-            await record_event(session, Person(id=1), step(1))
-
-    with app.session() as session:
-        asyncio.run(main(session))
-        session.rollback()
-
-
-def test_awaiting_another_function_is_not_mistaken_for_awaiting_enqueue(app):
-    async def ignore(*_):
-        pass
-
-    async def main(session):
-        job = Write(label="")
-        assert await asyncio.sleep(0, enqueue(session, job)) == job.event_id
-        # Native code has no frame, so this coroutine seems to call enqueue and await the result.
-        await ignore(*map(functools.partial(enqueue, session), [Write(label="")]))
-
-    with app.session() as session, session.begin():
-        asyncio.run(main(session))
-
-    assert stored(app) == ["durable.write"] * 2
 
 
 @pytest.mark.parametrize("scope", ["factory", "request"])
