@@ -1,8 +1,6 @@
 """Finds keys and environment variables that look like settings, but that nothing reads."""
 
-import difflib
-import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 
 import attrs
 
@@ -10,7 +8,13 @@ from pragmatic_ddd.application.configuration.sources import (
     keys_of,
     origin_of,
     variable_of,
-    variables_of,
+)
+from pragmatic_ddd.application.configuration.spelling import (
+    ANY,
+    SIMILAR,
+    TYPO,
+    NameMatcher,
+    unknown_variables,
 )
 from pragmatic_ddd.application.configuration.starter_settings import starter_problems
 from pragmatic_ddd.application.diagnosis import Problem, warning
@@ -34,10 +38,6 @@ _SHARED = (
 _ARGUMENTS = ("_URL", "_BOOTSTRAP_SERVERS", "_NAME_SERVER", "_ENDPOINTS", "_CONSUMER_GROUP")
 _COMMAND = "PRAGMATIC_DDD_"
 _COMMAND_VARIABLES = (f"{_COMMAND}APP", f"{_COMMAND}DATABASE")
-# Kubernetes sets these for every service, such as one named outbox-relay.
-_SERVICE_LINK = re.compile(r"_(SERVICE_HOST$|SERVICE_PORT|PORT$|PORT_\d)")
-_SIMILAR = 0.8
-_TYPO = 0.94  # one or two letters, because other services' topic keys are similar too
 
 
 @attrs.frozen
@@ -69,9 +69,7 @@ def unknown_settings(source: IConfigurationSource, valid: Collection[str]) -> It
         if key not in valid and (meant := _meant(variable_of(key), keys, is_ours=is_ours)):
             yield _unknown(f"setting {key}{origin}", keys[meant])
     variables = [*keys, *_COMMAND_VARIABLES]
-    for prefix, name in variables_of(source):
-        if name in variables or _SERVICE_LINK.search(name):
-            continue
+    for prefix, name in unknown_variables(source, variables):
         # Even under a prefix, the service's own code reads variables too.
         meant = _meant(variable_of(name), variables, is_ours=False)
         if meant and (meant.startswith("CDC_") or not meant.endswith(_ARGUMENTS)):
@@ -86,36 +84,32 @@ def _meant(name: str, valid: Collection[str], *, is_ours: bool) -> str | None:
     if not prefix:
         return _without_valid_prefix(name, valid, is_ours=is_ours)
     rest = name.removeprefix(prefix)
-    endings = [one.removeprefix(prefix) for one in valid if _prefix_of(one) == prefix]
+    endings = NameMatcher([key.removeprefix(prefix) for key in valid if _prefix_of(key) == prefix])
     if prefix == _TOPIC and not is_ours:
-        return _nearest(name, valid, _TYPO)
-    if prefix in _SHARED and any(rest.endswith(f"_{one}") for one in endings):
+        return NameMatcher(valid).nearest(name, TYPO)
+    if prefix in _SHARED and endings.ending_of(rest):
         return None  # the same config under a longer prefix, such as kafka.eu.client-id
     if is_ours or prefix in _RESERVED:
-        shortened = (one for one in endings if f"_{rest}_" in f"_{one}_")
-        near = next(shortened, _nearest(rest, endings, 0))
+        near = endings.completion_of(rest) or endings.nearest(rest, ANY)
     else:
-        near = _nearest(rest, endings, _SIMILAR)
+        near = endings.nearest(rest, SIMILAR)
     return near and prefix + near
 
 
 def _without_valid_prefix(name: str, valid: Collection[str], *, is_ours: bool) -> str | None:
-    for one in valid:
-        prefix = _prefix_of(one)
-        start = name.removesuffix(one.removeprefix(prefix))
-        if start != name and (_nearest(start, [prefix], _SIMILAR) or (is_ours and not start)):
-            return one
-    return _nearest(name, valid, _TYPO)
+    for key in valid:
+        prefix = _prefix_of(key)
+        start = name.removesuffix(key.removeprefix(prefix))
+        if start == name:
+            continue
+        if NameMatcher([prefix]).nearest(start, SIMILAR) or (is_ours and not start):
+            return key
+    return NameMatcher(valid).nearest(name, TYPO)
 
 
 def _prefix_of(name: str) -> str:
-    return next(
-        (one for one in (*_RESERVED, *_SHARED, _TOPIC, _COMMAND) if name.startswith(one)), ""
-    )
-
-
-def _nearest(name: str, choices: Iterable[str], similarity: float) -> str | None:
-    return next(iter(difflib.get_close_matches(name, choices, 1, similarity)), None)
+    prefixes = (*_RESERVED, *_SHARED, _TOPIC, _COMMAND)
+    return next((prefix for prefix in prefixes if name.startswith(prefix)), "")
 
 
 def _unknown(name: str, meant: str) -> Problem:

@@ -23,7 +23,12 @@ from pragmatic_ddd.application.configuration.sources import (
     keys_of,
     origin_of,
     variable_of,
-    variables_of,
+)
+from pragmatic_ddd.application.configuration.spelling import (
+    ANY,
+    SIMILAR,
+    NameMatcher,
+    unknown_variables,
 )
 from pragmatic_ddd.application.configuration.starter_settings import starter_problems
 from pragmatic_ddd.errors import ConfigurationError
@@ -41,9 +46,6 @@ _UNSET = object()
 # prefixes, which several config classes may share, only near misses are.
 _RESERVED = ("OUTBOX", "OUTBOX_EAGER", "EVENT_LOCAL")
 _BUILT_IN = (*_RESERVED, "KAFKA", "RABBITMQ", "REDIS", "ROCKETMQ", "ROCKETMQ_GRPC")
-# Kubernetes sets these for every service, such as one named outbox-relay.
-_SERVICE_LINK = re.compile(r"_(SERVICE_HOST$|SERVICE_PORT|PORT$|PORT_\d)")
-_MIN_SIMILARITY = 0.8
 _CACHED_CONFIGS = 128  # each start of an application binds about 15
 
 
@@ -353,9 +355,7 @@ def warn_of_unknown_keys(
         elif nearest := _intended_key(key, prefix, keys_by_normalized_name, is_shared=False):
             unknown.warn(_UNKNOWN_KEY, key + origin_of(source, key), nearest)
     variables = set(map(variable_of, valid))
-    for start, name in variables_of(source):
-        if name in variables or _SERVICE_LINK.search(name):
-            continue
+    for start, name in unknown_variables(source, variables):
         if nearest := _intended_key(name, prefix, keys_by_normalized_name, is_shared=not start):
             unknown.warn(_UNKNOWN_KEY, start + name, f"{start}{variable_of(nearest)} ({nearest})")
 
@@ -376,22 +376,26 @@ def _intended_key(
     owner = max((each for each in _BUILT_IN if name.startswith(f"{each}_")), key=len, default="")
     if len(owner) > len(start):
         return None
-    ending = max((each for each in keys if name.endswith(f"_{each}")), key=len, default="")
+    matcher = NameMatcher(keys)
+    ending = matcher.ending_of(name)
     if name.startswith(f"{start}_"):
         rest = name.removeprefix(f"{start}_")
         if ending and ending != rest and start not in _RESERVED:
             return None  # the same class under a longer prefix, such as kafka.eu.client-id
         is_ours = start in _RESERVED or (start in _BUILT_IN and not is_shared)
-        near = difflib.get_close_matches(rest, keys, 1, 0 if is_ours else _MIN_SIMILARITY)
-        if not near and start in _BUILT_IN:  # a shortened key, such as KAFKA_USERNAME
-            near = [each for each in keys if f"_{rest}_" in f"_{each}_"]
-        return keys[near[0]] if near else None
-    table = name.removesuffix(f"_{ending}")
-    if ending and not table.startswith(start):
-        is_misspelt = difflib.get_close_matches(table, _BUILT_IN, 1, _MIN_SIMILARITY) == [start]
-        if is_misspelt and not table.endswith(start):
-            return keys[ending]
+        near = matcher.nearest(rest, ANY if is_ours else SIMILAR)
+        if near is None and start in _BUILT_IN:
+            near = matcher.completion_of(rest)
+        return None if near is None else keys[near]
+    if ending and _is_misspelt_prefix(name.removesuffix(f"_{ending}"), start):
+        return keys[ending]
     return None
+
+
+def _is_misspelt_prefix(written: str, prefix: str) -> bool:
+    if written.startswith(prefix) or written.endswith(prefix):
+        return False
+    return NameMatcher(_BUILT_IN).nearest(written, SIMILAR) == prefix
 
 
 @functools.lru_cache(maxsize=4096)

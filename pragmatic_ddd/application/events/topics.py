@@ -1,6 +1,5 @@
 """Resolves the topic of an event from settings."""
 
-import difflib
 from collections.abc import Callable, Iterable
 
 import attrs
@@ -15,6 +14,7 @@ from pragmatic_ddd.application.configuration.sources import (
     variable_of,
     variables_of,
 )
+from pragmatic_ddd.application.configuration.spelling import TYPO, NameMatcher
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
@@ -27,7 +27,6 @@ _PREFIX = "event.topic"
 _DEFAULT = f"{_PREFIX}.default"
 _RULE = "a topic must be 1 to 249 printable ASCII characters without spaces"
 _MAX_TOPIC_LENGTH = 249
-_TYPO_SIMILARITY = 0.94  # one or two letters, because other services' keys are similar too
 
 
 def _any_topic(_: str) -> None: ...
@@ -102,7 +101,7 @@ class ConfigurableTopicResolver:
         names = {key: key + origin_of(self.source, key) for key in map(str, keys_of(self.source))}
         names |= {name: start + name for start, name in variables_of(self.source)}
         for name in sorted(names.keys() - known):
-            for near in difflib.get_close_matches(variable_of(name), unset, 1, _TYPO_SIMILARITY):
+            if near := NameMatcher(unset).nearest(variable_of(name), TYPO):
                 warn_of_unknown_key(names[name], unset[near])
 
     def _topic(self, key: str) -> str | None:
