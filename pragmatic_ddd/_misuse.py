@@ -1,6 +1,6 @@
 """Warnings about a mistake in the user's code, mapping, settings or deployment.
 
-Users filter by their codes, so a code never changes. docs/reference/warnings.md lists them all.
+Users filter by their codes, so a code never changes. warning_codes.toml describes them all.
 """
 
 import copy

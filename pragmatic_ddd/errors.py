@@ -1,57 +1,5 @@
 """The library's exceptions.
 
-Errors marked ``*`` are retryable::
-
-    PragmaticError
-    ├── DomainError
-    │   ├── BrokenRuleError
-    │   ├── BrokenRuleAggregateError
-    │   ├── ForeignEventError
-    │   └── OperationError
-    ├── UnitOfWorkError
-    │   ├── AggregateNotFoundError
-    │   └── ConcurrencyError *
-    │       └── VersionMismatchError
-    ├── ScrollPositionError
-    ├── ReconciliationError *
-    ├── ConfigurationError
-    ├── SubscriptionError
-    ├── SagaCorrelationError
-    ├── UnfinishedWorkError *
-    ├── EventTypeError
-    └── InfrastructureError
-        ├── EventPublishError *
-        │   ├── EventUnconfirmedError *
-        │   ├── BrokerUnavailableError *
-        │   │   └── PartitionUnavailableError *
-        │   └── EventRejectedError
-        ├── EventSerializationError
-        ├── EventDeserializationError
-        ├── UnknownEventTypeError *
-        ├── IdAllocationError *
-        │   ├── UnknownIdSequenceError
-        │   └── IdSequenceExhaustedError
-        ├── OutboxStoreError *
-        │   ├── CommitOutcomeUnknownError
-        │   └── InboxUnavailableError *
-        ├── ClaimLostError *
-        ├── EventNotHandledError
-        │   └── WaitTimeoutError *
-        ├── SourceUnavailableError *
-        ├── SourceFailedError
-        ├── OutboxSchemaError
-        ├── EventGapError *
-        ├── UnplacedEventError
-        ├── AclError
-        │   ├── AclConversionError
-        │   ├── AclCommunicationError *
-        │   ├── AclOutcomeUnknownError
-        │   └── AclRefusedError
-        ├── BroadcastError
-        │   ├── BroadcastEnvelopeError
-        │   └── BroadcastSendError *
-        └── MissingDependencyError
-
 ``pragmatic_ddd.application.events`` also defines ``SubscribersFailedError``, and adapters define
 their own startup errors.
 
@@ -255,7 +203,10 @@ class OperationError(DomainError):
 
 
 class UnitOfWorkError(PragmaticError):
-    """A unit of work was used incorrectly, for example committed twice."""
+    """A unit of work was used incorrectly, for example committed twice.
+
+    It is also raised if events cannot be stored in the same transaction as their aggregate.
+    """
 
 
 class AggregateNotFoundError(UnitOfWorkError):
@@ -315,7 +266,7 @@ class VersionMismatchError(ConcurrencyError):
 
 
 class ScrollPositionError(PragmaticError):
-    """A scroll position was modified or belongs to another sort order.
+    """A scroll position was modified, or belongs to another secret or sort order.
 
     Nothing was read; restart from the beginning. Positions usually come from clients, so an API
     should treat this error as a bad request.
@@ -384,9 +335,9 @@ class ConfigurationError(PragmaticError, HasFix):
 class SubscriptionError(PragmaticError, HasFix):
     """A subscription is invalid, or an operation on a subscriber cannot be completed.
 
-    Raised at registration for a duplicate code or a dependency cycle, at startup for a missing
-    dependency, and when publishing to an unknown subscriber. Nothing was registered, started or
-    called then.
+    Raised at registration for an invalid subscriber or saga, a duplicate code or a dependency
+    cycle, or if the application is already running. Raised at startup for a missing dependency, and
+    when publishing to an unknown subscriber. Nothing was registered, started or called then.
 
     Also raised by operations such as removing, renaming or rebuilding a subscriber. A removal may
     already have deleted some deliveries; repeat it to finish.
@@ -406,13 +357,16 @@ class UnfinishedWorkError(PragmaticError, HasFix):
 class EventTypeError(PragmaticError):
     """An event class cannot be registered or deserialized. Nothing was registered.
 
-    Its name is missing or already in use, a field has an unsupported type, or an upcaster from an
-    older version is missing.
+    Its name is missing or already in use, a field has an unsupported type, its constructor is
+    invalid, or an upcaster from an older version is missing.
     """
 
 
 class MissingDependencyError(InfrastructureError):
-    """A library that an adapter needs is not installed, or cannot be loaded."""
+    """A library that an adapter needs is not installed, or cannot be loaded.
+
+    The RocketMQ adapters raise it. The others raise ``ModuleNotFoundError``.
+    """
 
 
 class EventPublishError(InfrastructureError):
@@ -490,6 +444,8 @@ class _EventFieldError(InfrastructureError):
 class EventSerializationError(_EventFieldError):
     """An event has a value that cannot be serialized without loss. Nothing was stored.
 
+    It is also raised if the event is not registered, or is too large.
+
     Attributes:
         event_type: Stable name of the event's class.
         field: Path of the field, such as ``lines[2].price``; empty for the event as a whole.
@@ -542,6 +498,8 @@ class UnknownEventTypeError(InfrastructureError):
 class IdAllocationError(InfrastructureError):
     """Reserving ids failed or timed out. No id was issued.
 
+    It is also raised if the reservation would wait for the caller's own transaction.
+
     Attributes:
         sequence: Name of the sequence.
         reason: The cause and how to fix it.
@@ -565,7 +523,10 @@ class UnknownIdSequenceError(IdAllocationError):
 
 
 class IdSequenceExhaustedError(IdAllocationError):
-    """The sequence is exhausted: the next id would exceed the maximum."""
+    """The sequence is exhausted: the next id would exceed the maximum.
+
+    It is also raised if a number is too long for a text id.
+    """
 
     retryable: ClassVar[bool] = False
 
@@ -590,7 +551,10 @@ class InboxUnavailableError(OutboxStoreError):
 
 
 class ClaimLostError(InfrastructureError):
-    """Another process has taken over a durable delivery. The handler's writes are rolled back."""
+    """Another process has taken over a durable delivery. The handler's writes are rolled back.
+
+    It is also raised if the delivery was removed.
+    """
 
     retryable: ClassVar[bool] = True
 
@@ -603,6 +567,8 @@ class HandlerTimeoutError(InfrastructureError):
 
 class EventNotHandledError(InfrastructureError):
     """``wait_until_handled`` has stopped waiting. This does not undo the event's commit.
+
+    The wait ends, for example, if the event has become a dead letter.
 
     Attributes:
         subscriber: The subscriber's name.

@@ -47,7 +47,31 @@ def find_problems(
     *,
     has_stranded_work: bool = False,
 ) -> list[StatusProblem]:
-    """Return the problems. The outbox comes first, because everything else waits for it."""
+    """Return the problems. The outbox comes first, because everything else waits for it.
+
+    Code:
+        failing-sends: Sends fail, and none succeeds, as when the broker is down. This is only a
+            warning until a failed message is 5 minutes old, and nothing was sent in that time.
+        idle-outbox: Messages have been due for a day, and nothing was sent in that time. The limit
+            is 5 minutes if a running subscriber waits for them, and has finished nothing in that
+            time.
+        dead-letters: The outbox or a subscriber has a dead letter.
+        no-worker: A subscriber has no worker. For 5 minutes, this is only a warning, because ``run
+            --once`` leaves such gaps.
+        failing-subscribers, blocked-subscribers, unserved-subscribers, paused-subscribers: A
+            subscriber has that ``activity``.
+        overdue-timers: A timer is overdue. For a minute, this is only a warning.
+        stranded-work: The code has left work behind, for example after a rename, and no other
+            process serves it. Only ``status --app`` detects this.
+
+    The first two concern the outbox as a whole:
+
+    - A message that is rejected while others are sent counts only once it is a dead letter.
+    - A resent message counts only once its send fails. Unconfirmed messages in ``cdc`` mode do not
+      count: use ``doctor`` or ``cdc status``.
+    - The last success is read from the ``SENT`` rows, or with ``--app`` also from the archive. An
+      ``outbox.retention`` below 5 minutes can hide it.
+    """
     problems = list(_of_outbox(outbox, subscribers))
     if count := outbox.failed + sum(subscriber.failed for subscriber in subscribers):
         detail = f"{'needs' if count == 1 else 'need'} a replay or a skip."

@@ -73,24 +73,30 @@ class _PropertiesSource:
 class CdcConfig:
     """The settings of ``CdcConnector``. Their keys are ``cdc.connect-url`` and so on.
 
+    The commands that manage the connector need ``cdc.connect-url``, and so does the ``relay`` role
+    unless ``outbox.mode`` is ``relay``.
+
     Attributes:
         connect_url: The REST API of Kafka Connect, as ``http://host:port`` or ``https://…``,
             without credentials. Several workers, separated by commas, are tried in turn.
         name: The name of the connector, and of PostgreSQL's slot and publication. It must be unique
-            in the Kafka cluster. The default joins the names of the database, schema and table.
+            in the Kafka cluster, and match ``[a-z_][a-z0-9_]{0,62}``. If it is not set, it joins
+            the names of the database, schema and table.
         connect_username: The user for HTTP basic authentication.
         connect_password: That user's password.
-        connect_ca_file: The trusted certificates. ``None`` uses the system's.
+        connect_ca_file: The trusted certificates. If it is not set, the system's are used.
         connect_certificate_file: The client certificate.
         connect_key_file: Its private key, unencrypted.
         connect_timeout: The time that a worker may take to respond.
-        database_host: The database server as Connect reaches it. The default is the engine's.
-        database_port: Its port. The default is the engine's.
-        database_user: The connector's database user. The default is the engine's.
+        database_host: The primary server as Connect reaches it, without a pooler. If it is not set,
+            it is the engine's.
+        database_port: Its port. If it is not set, it is the engine's.
+        database_user: The connector's database user. If it is not set, it is the engine's.
         database_password: That user's password, or a placeholder for one of Connect's config
-            providers. The engine's password is never sent to Connect.
+            providers, such as ``${file:/run/secrets/db.properties:password}``. The engine's
+            password is never sent to Connect.
         kafka_bootstrap_servers: The brokers as Connect reaches them, for the schema history of
-            MariaDB and MySQL. The default is the application's.
+            MariaDB and MySQL. If it is not set, it is the application's.
         extract_headers: Whether records get the headers ``ce_time`` and ``ce_traceparent``. This
             library's consumers do not need them, and they cost CPU time in the connector.
         read_back: Whether a row is confirmed only once its id has been read from Kafka. Otherwise,

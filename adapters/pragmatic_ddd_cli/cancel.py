@@ -50,10 +50,53 @@ def cancel(
     """Drop scheduled, waiting and failed jobs.
 
     It takes ids or a filter, and works with or without a worker. It leaves running jobs, domain
-    events and cron schedules alone, and exits with 1 if a selected job was not cancelled.
+    events and cron schedules alone. It lists the number of jobs under each name, and asks for
+    confirmation even if you name ids.
 
-    With --app, --type includes the job's aliases, and other filters select only the jobs that the
-    application declares.
+    It exits with 1 if a selected job was not cancelled, an id is not a waiting job, or --type
+    selects domain events. With --app, the name of a domain event is a usage error. The JSON result
+    adds `message_ids`, the selected jobs, and `in_doubt`, those with an unconfirmed attempt. `left`
+    maps each selected job that was not cancelled to its reason. `ignored` maps other ids to
+    `finished`, `already_cancelled`, `not_found`, `domain_event` or `schedule`. `selected` and
+    `undeclared` map names to the numbers of jobs that were selected and left out.
+
+    Which jobs are selected
+
+    With --app, --type includes the job's aliases. An alias, or a name that is no longer declared,
+    selects only itself. Other filters and --all select only the jobs that the application declares,
+    and count the rest.
+
+    With --database, or the --group of another service, --type selects only that name. Other filters
+    and --all then select the jobs of every service in the outbox.
+
+    --since and --until refer to the job's timer or outbox row, not to the time at which it reached
+    a subscriber.
+
+    A filter reports the jobs in the broker that were sent in the last day. If their consumers use
+    another database, that is all of them.
+
+    Without --app, a message counts as a job if it has no version, and its name is also its
+    aggregate type. Pass --app if an unversioned aggregate has the name of one of its events, or
+    while `outbox.mode` is `switching`.
+
+    What happens to a job
+
+    A job's timer is deleted. Its delivery to a subscriber becomes `SKIPPED` permanently, and
+    `resend` does not repeat it.
+
+    A job's outbox row becomes `SKIPPED`. `replay --out-of-order` requeues it only by its id.
+    Without --app, a cron tick looks like a recurring event, which a filter selects.
+
+    If a relay holds the job, the command follows it into its deliveries, or cancels it when the
+    lease expires. It waits for at most 75 seconds. If the job is claimed by a worker, is in the
+    broker, or is needed by another subscriber, the command tries again, until none of these jobs
+    has moved for 3 seconds. It never ends a call.
+
+    A failed or interrupted attempt to publish may have reached the broker. The command cancels such
+    a job and warns that it may still run.
+
+    --subscriber knows only the other durable subscribers in this database. Cancelling an outbox row
+    also withholds it from all others.
     """
     actor = options.checked_operator(by, reason)
     if group is not None and subscriber is None:

@@ -32,7 +32,15 @@ from pragmatic_ddd_cli.terminal import (
 if TYPE_CHECKING:  # it needs the Kafka client
     from pragmatic_ddd_cdc import CdcConnector, CdcStatus
 
-cli = typer.Typer(help="Manage the change data capture connector.")
+cli = typer.Typer(
+    help=(
+        "Manage the change data capture connector.\n\n"
+        "These commands need --app; `release` also accepts --database. All but `config` and "
+        "`release` need `cdc.connect-url`. In Python, use `app.cdc` and "
+        "`app.store.cdc.release()`.\n\n"
+        "The commands use their own `outbox.mode`, and cannot see that of other processes."
+    )
+)
 
 _POLL_SECONDS = 0.5
 _NOT_STREAMING = Problem(
@@ -45,7 +53,10 @@ _NOT_STREAMING = Problem(
 def config(
     *, app: options.App = None, _: Annotated[bool, typer.Option("--json", hidden=True)] = False
 ) -> None:
-    """Print the connector's JSON. Secrets are placeholders, or masked."""
+    """Print the connector's JSON. Secrets are placeholders, or masked.
+
+    The output has `name` and `config`, and is the body for Connect's `POST /connectors`.
+    """
     with _connector("config", app) as connector:
         print_json({"name": connector.name, "config": connector.config()})
 
@@ -61,7 +72,21 @@ def apply(
     app: options.App = None,
     as_json: options.Json = False,
 ) -> None:
-    """Create, update, restart or repair the connector."""
+    """Create, update, restart or repair the connector.
+
+    It also covers PostgreSQL's publication, and does not wait for the connector. The JSON result
+    has `name`, `action`, `differences` and `dry_run`.
+
+    The `action` is `unchanged`, `updated` or `restarted`, which keep the offset; `created`, which
+    discards an earlier connector's offsets and slot; or `reset`. A connector is reset, after
+    confirmation, if it was stopped or may have missed events. It then takes a snapshot of the
+    unconfirmed and unsent events.
+
+    `apply` changes nothing and exits with 1 if a server setting is unsuitable, a topic is missing,
+    an unsent event is too large, or, on PostgreSQL, the connector's user lacks a grant. `apply` and
+    `remove` also reject a connector of the same name that reads another host, port, database or
+    table; `apply --reset` takes it over.
+    """
     with _connector("apply", app) as connector:
         name, action = connector.name, connector.apply(reset=reset, dry_run=True)
         differences = connector.differences()
@@ -89,7 +114,12 @@ def status(
     app: options.App = None,
     as_json: options.Json = False,
 ) -> int:
-    """Show the connector's state and lag. Exit with 0 only if it is ready."""
+    """Show the connector's state and lag. Exit with 0 only if it is ready.
+
+    The connector is ready if it is streaming and has no problem. Each problem is shown with its
+    fix. The JSON result has `ok`, `mode`, `name`, `state`, `worker`, `is_streaming`,
+    `retained_bytes`, `problems`, `unconfirmed` and `oldest_unconfirmed_seconds`.
+    """
     try:
         deadline = time.monotonic() + duration(wait).total_seconds()
     except (ValueError, OverflowError):
@@ -133,7 +163,10 @@ def release(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Make the unconfirmed events PENDING, for a relay."""
+    """Make the unconfirmed events PENDING, for a relay.
+
+    The command fails if the application's mode is `cdc`.
+    """
     change = BulkChange("release", "released", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:
         store = target.operations.store
@@ -153,7 +186,11 @@ def remove(
     app: options.App = None,
     as_json: options.Json = False,
 ) -> None:
-    """Delete the connector, its offsets, slot and publication."""
+    """Delete the connector, its offsets, slot and publication.
+
+    It deletes no topics. It fails unless the mode is `relay` and no message is unconfirmed. The
+    JSON result has `name`, `existed` and `dry_run`.
+    """
     with _connector("remove", app) as connector:
         name, exists = connector.name, connector.remove(dry_run=True)
         if exists and not dry_run:

@@ -1,4 +1,16 @@
-"""The steps that every bulk change shares: dry run, confirmation, progress and result."""
+"""The steps that every bulk change shares: dry run, confirmation, progress and result.
+
+A command that changes many rows, such as ``replay``, ``skip``, ``cancel``, ``resend``, ``purge``,
+``timers fire`` or ``cdc release``, counts them and asks for confirmation. ``replay`` and ``skip``
+do not ask if you name ids. All commit in batches, so an interrupted command loses nothing and can
+be run again.
+
+``--dry-run`` only counts. A script without input needs ``--yes``, or it changes nothing and exits
+with 1. The JSON result has ``matched``, ``changed`` and ``dry_run``.
+
+A command that selects by time shows the times that it has computed, so that you can check them. Its
+JSON result adds ``since`` and ``until``, with ``null`` for an open end.
+"""
 
 import datetime as dt
 from collections.abc import Callable, Mapping, Sequence

@@ -118,7 +118,20 @@ _get_command = functools.cache(typer.main.get_command)
 
 
 def execute(arguments: Sequence[str]) -> int:
-    """Run a command, report any error on one line, and return the exit code."""
+    """Run a command, report any error on one line, and return the exit code.
+
+    Exit code:
+        0: The command has succeeded, even if nothing matched or ``status`` without ``--check``
+            found dead letters. For ``run``, a signal stopped it, or ``--once`` left nothing due,
+            except behind a rate limit.
+        1: The database or the broker failed, a table is missing, a subscriber is unknown, an id is
+            unknown or not a dead letter, or the change was not confirmed.
+        2: An argument or a setting is invalid, ``--app`` cannot be loaded, or an extra, a driver or
+            a native library is missing.
+        130: The command was interrupted with Ctrl-C.
+
+    An error is one line that starts with ``error:``, also with ``--json``.
+    """
     command = _get_command(_cli)
     try:
         if arguments and arguments[0].startswith("-") and arguments[0] not in _OWN_OPTIONS:
@@ -162,6 +175,54 @@ def resend(
 
     It reaches only part of the history. To apply all past events, declare a read model, and use
     `subscribers rebuild`.
+
+    Archived events are not resent, and a warning says how many are in the range. The JSON result
+    has that number as `archived`, which is `null` if the user may not read the archive. In Python,
+    call `app.operations.resend(since=...)`.
+
+    The order of resent events
+
+    The command requeues all selected rows of an aggregate in one transaction. They are sent in
+    their original order and, except with change data capture, before the aggregate's unsent events.
+
+    Omit --until to repeat every event that followed the lost ones, including those that are sent
+    while the command runs. An event that a sender has already claimed can still arrive first. To
+    rule that out, stop the relays and writers.
+
+    Requeued rows keep their creation time, so they precede newer events and raise the oldest unsent
+    age. They get a new `sent_at`.
+
+    A durable subscriber that already has a later event of the aggregate may drop the resent one.
+    Without a broker, it always does.
+
+    A watermark inbox that has moved past a lost event drops it. To apply that event, first add a
+    subscriber with `inbox=True` and a `condition` on the missing ids.
+
+    Events that would be handled twice
+
+    A non-durable subscriber without an inbox handles every resent event again. The others drop a
+    duplicate while they still have its row. Pass --app, so that the command knows your inboxes and
+    retention settings.
+
+    If a subscriber may have forgotten an event of the range, the command changes nothing and exits
+    with 2, also in a dry run. The error names a --since that is safe. If your handlers can safely
+    run twice, --allow-repeats (`allow_repeats=True`) makes it a warning.
+
+    A durable subscriber remembers an event for `durable.retention`, and an inbox for
+    `inbox.retention`. The command therefore fails if an event was first stored longer ago than
+    that, and a subscriber has no row for it.
+
+    It cannot tell why a row is missing, so it also fails if the subscriber was added after such an
+    old event. It also fails if `durable.retention` is above 7 days, but the row may have been
+    purged under a shorter retention. With --database, or for a subscriber in another group, the
+    command does not know the retention. It then assumes that the group has forgotten everything
+    before its oldest `DONE` delivery, apart from the last hour.
+
+    The check does not cover consumers in other databases or schemas, so a warning counts the events
+    that are over 7 days old. Nor does it cover custom inboxes, other applications' inboxes, or
+    inbox rows that you purge yourself. A resent event that takes over 10 minutes to arrive can
+    still be repeated, if its row expires meanwhile. With change data capture, an event that was
+    resent before counts as new from that time, unless its id is a UUIDv7.
     """
     change = BulkChange("resend", "requeued", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:
@@ -210,7 +271,17 @@ def purge(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Delete old messages or inbox rows."""
+    """Delete old messages or inbox rows.
+
+    It deletes the rows that became `SENT` or `SKIPPED` at least --older-than ago.
+
+    If the outbox has an archive, pass an --app that uses it, and the rows are moved there. The
+    command fails otherwise. It also rejects --database whenever the schema has a table
+    `outbox_archive`.
+
+    With --inbox and --app, it deletes rows of the inbox instead; an event that is redelivered
+    afterwards is handled again.
+    """
     options.parse_age("--older-than", older_than, deletes=True)  # parse_time also accepts a time
     change = BulkChange("purge", "purged", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:
@@ -225,7 +296,7 @@ def schema(
         bool, typer.Option("--create", help="Create missing tables, and validate all.")
     ] = False,
     durable: Annotated[
-        bool, typer.Option("--durable", help="Include the tables of durable=True.")
+        bool, typer.Option("--durable", help="Add the tables that a service needs.")
     ] = False,
     dialect: Annotated[
         str | None, typer.Option(help="postgresql, mysql, mariadb or sqlite; needs no database.")
@@ -235,7 +306,15 @@ def schema(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Print the SQL for the tables, or create them."""
+    """Print the SQL for the tables, or create them.
+
+    By default, it covers the outbox, inbox and watermark tables. --durable adds the five
+    `durable_…` tables, which `Application.service` needs. With --app, it covers all the library's
+    tables that the application uses, including those of rate limits and read models.
+
+    Only --create connects to the database, and it does not create your own tables. The JSON result
+    has `statements` or `created`.
+    """
     if dialect is not None and create:
         raise CommandError("--create uses the database's dialect: omit --dialect", USAGE_ERROR)
     if dialect is not None and app is None and database is None:

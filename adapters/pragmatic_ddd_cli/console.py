@@ -35,7 +35,10 @@ def console(
     database: options.Database = None,
     table: options.Table = None,
 ) -> None:
-    """Serve the web console. Its token is generated, or $PRAGMATIC_DDD_CONSOLE_TOKEN."""
+    """Serve the web console. Its token is generated, or $PRAGMATIC_DDD_CONSOLE_TOKEN.
+
+    It needs the extra `console`.
+    """
     if missing := [name for name in _REQUIRED if importlib.util.find_spec(name) is None]:
         problem = f"the console needs {', '.join(missing)}: pip install 'pragmatic-ddd[console]'"
         raise CommandError(problem, USAGE_ERROR)

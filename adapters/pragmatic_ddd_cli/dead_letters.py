@@ -22,7 +22,21 @@ from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 
 BROKER_VARIABLE = "PRAGMATIC_DDD_BROKER"
 
-cli = typer.Typer(help="Inspect and redrive a consumer group's dead letters.")
+cli = typer.Typer(
+    help=(
+        "Inspect and redrive a consumer group's dead letters.\n\n"
+        "These commands work on the dead letters in a broker. They take --app, or `--group "
+        "NAME` with `--broker URL` or `PRAGMATIC_DDD_BROKER`. The URL is that of "
+        "`Application`, and the broker's other settings, such as credentials and "
+        "`redis.partitions`, come from the environment.\n\n"
+        "An id is that of a dead letter or of its event. --since and --until refer to the "
+        "time of the failure, on the consumer's clock. Brokers cannot search, so each "
+        "command may read the group's whole dead-letter queue.\n\n"
+        "`redrive` and `discard` are bulk changes that take ids, filters or --all; `discard` "
+        "asks even with ids. Their JSON result adds `ids` and `ignored`, and they exit with "
+        "1 if an id is unknown or a selected message cannot be redriven."
+    )
+)
 
 Broker = Annotated[
     str | None,
@@ -58,7 +72,10 @@ def list_dead_letters(
     group: Group = None,
     as_json: options.Json = False,
 ) -> None:
-    """List dead letters, without removing any."""
+    """List dead letters, without removing any.
+
+    The JSON result has `group`, `dead_letters` and `has_more`.
+    """
     where = options.filter_of(_now, (event_type, aggregate_type, aggregate_id, error), since, until)
     queue = _queue(app, broker, group)
     found = queue.search(where, limit=limit + 1)

@@ -1,4 +1,16 @@
-"""The ``doctor`` command. Its docstring is the help text."""
+"""The ``doctor`` command. Its docstring is the help text.
+
+JSON field:
+    ok: Whether the exit code is 0.
+    errors, warnings: Their numbers.
+    checks: Each has ``check``, ``status`` and ``skip_reason``.
+    findings: Each has ``check``, ``severity``, ``problem`` and ``fix``.
+    notes: Each has ``check``, ``problem`` and ``fix``.
+    unsubscribed_events: The names of the events without a subscriber.
+    consumer_lag: ``null`` if the lag was not read. Otherwise, each item has ``topic``,
+        ``messages``, ``oldest_seconds`` (``null`` if unknown) and ``excludes_prefetched`` (whether
+        ``messages`` omits those that a consumer has received).
+"""
 
 import contextlib
 import datetime as dt
@@ -48,7 +60,11 @@ def doctor(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> int:
-    """Check the database, broker, settings and unsent events."""
+    """Check the database, broker, settings and unsent events.
+
+    It lists each check as `ok`, `skipped`, `warning` or `error`. It exits with 1 for an error, and
+    with --strict also for a warning. With `--skip broker`, no check connects to the broker.
+    """
     if unknown := [one for one in skip or () if one not in CHECKS]:
         problem = f"--skip: expected one of {', '.join(CHECKS)}, got {unknown[0]!r}"
         raise CommandError(problem, USAGE_ERROR)

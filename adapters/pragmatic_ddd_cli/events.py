@@ -13,7 +13,12 @@ from pragmatic_ddd_cli import contracts, options
 from pragmatic_ddd_cli.targets import required_application
 from pragmatic_ddd_cli.terminal import print_json, print_line, print_remark
 
-cli = typer.Typer(help="Export, lock and check the schemas of events.")
+cli = typer.Typer(
+    help=(
+        "Export, lock and check the schemas of events.\n\n"
+        "These commands need --app, and connect to nothing."
+    )
+)
 
 
 class Format(enum.StrEnum):

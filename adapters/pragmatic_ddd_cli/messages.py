@@ -79,7 +79,34 @@ def list_messages(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """List jobs and events with their outcomes, oldest first."""
+    """List jobs and events with their outcomes, oldest first.
+
+    Except for `--status failed`, a search may scan the table.
+
+    The JSON result has `messages` and `next_after_id`. Pass the latter as --after-id to get the
+    next page; it is `null` on the last one.
+
+    Each item of `messages` describes the row, and adds three keys. `outcome` is the outcome over
+    all durable subscribers, or that of --subscriber. `fields` has the event's own fields, or is
+    `null` if the payload is encrypted, erased or no longer kept. `subscribers` has `subscriber`,
+    `group`, `outcome`, `at`, `attempts`, `error`, `reason` and `has_delivery` for each durable
+    subscriber.
+
+    --unconfirmed selects the messages that wait for the CDC connector. Tables show them as
+    `UNCONFIRMED`; in JSON, their `status` is `SENT`, `unconfirmed` is true and `sent_at` is `null`.
+
+    With --subscriber, a message has a delivery's status, and `topic` and `status_at` instead of
+    `unconfirmed`, `sent_at` and `receipt`.
+
+    `--field NAME=VALUE` searches the payloads at all stages, newest first. It cannot be combined
+    with --status, --unconfirmed, --error or --after-id. Its JSON result has `messages`,
+    `next_after` for --after, `stopped_early` and `unreadable`. Of a row's keys, these items have
+    only `message_id`, `event_type`, `aggregate_type`, `aggregate_id`, `created_at` and `error`.
+
+    If the database user may not read the `durable_…` tables, `list` and `show` print a warning and
+    report only the outbox. Scheduled jobs are then missing, and a job that has failed in a
+    subscriber is `published`.
+    """
     valid = [status.value for status in (OutboxStatus if subscriber is None else DeliveryStatus)]
     if invalid := [status for status in statuses or () if status not in valid]:
         scope = "without" if subscriber is None else "with"
@@ -149,7 +176,21 @@ def show(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Show what has happened to a job or event."""
+    """Show what has happened to a job or event.
+
+    It prints the outcome of a job or event for each durable subscriber, with what it waits for and
+    the errors of its last attempts. The outbox row and its aggregate's timeline follow, with
+    --context messages on each side. That may scan the table, because `SENT` rows have no index by
+    aggregate. In JSON, `payload` is the stored text, and each item of `subscribers` adds
+    `traceback`.
+
+    With --subscriber, it shows that subscriber's delivery instead of the outbox row, and adds
+    `traceback` and `waits_for`, the subscribers in `depends_on` that have not finished this event.
+    A `DONE` delivery keeps no payload, headers or traceback. If there is no such row, as for a
+    scheduled job, the result has only the keys of a search with --field.
+
+    Like `list`, it reports only the outbox if the database user may not read the durable tables.
+    """
     detail: MessageDetail | DeliveryDetail | None
     with opened(app, database, table) as target:
         target.mention_unreadable_tables()

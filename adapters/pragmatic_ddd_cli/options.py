@@ -1,4 +1,14 @@
-"""The options that several commands share, and the parsing of times and filters."""
+"""The options that several commands share, and the parsing of times and filters.
+
+A ``TIME`` is either an ISO 8601 time, which is in UTC unless it has an offset, or an age such as
+``30min``, ``2h`` or ``7d``. Ages use the database's clock. Ranges include both ends, and a date
+covers its whole day in UTC: ``--since 2026-03-14 --until 2026-03-14`` selects that day. With an
+offset, as in ``2026-03-14+08:00``, it covers the day in that zone.
+
+There is no unit for months, so write ``180d``. Because ``6M`` could mean minutes or months,
+``purge``, ``skip``, ``cancel`` and ``dead-letters discard`` reject it and exit with 2. The other
+commands read it as minutes and print a warning. ``6min``, ``6m`` and ``PT6M`` always mean minutes.
+"""
 
 import datetime as dt
 from collections.abc import Callable, Sequence
@@ -148,7 +158,14 @@ def filter_of(
     *,
     deletes: bool = False,
 ) -> MessageFilter:
-    """Build a filter. ``keys`` are the event type, aggregate type, aggregate id and error."""
+    """Build a filter. ``keys`` are the event type, aggregate type, aggregate id and error.
+
+    A message must match all the filters that you give. ``--error`` matches any part of the last
+    error, ignoring ASCII case.
+
+    ``--type`` takes an event's name, such as ``shop.order.paid``, not its class. For an unknown
+    name, the command lists the names that it finds in the code and in a sample of the rows.
+    """
     event_type, aggregate_type, aggregate_id, error = keys
     try:
         return MessageFilter(

@@ -45,7 +45,24 @@ def replay(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> int:
-    """Requeue FAILED messages, by id or by filter."""
+    """Requeue FAILED messages, by id or by filter.
+
+    It takes message ids, filters or --all. Messages that fail after it has counted are left alone.
+
+    In the outbox, `replay --out-of-order` also selects `SKIPPED` messages, although their
+    successors may have been sent. A filter or --all leaves out the jobs that were skipped or
+    cancelled, and reports their number (`skipped_jobs` in JSON): replay such a job by its id. Only
+    --app recognizes the tick of a cron job as a job.
+
+    If an id is unknown or not a dead letter, the command changes the others, reports it and exits
+    with 1. The JSON result adds `message_ids`, the selected messages, and `ignored`, which maps
+    each such id to the reason.
+
+    With --subscriber, the JSON result adds `group`, and `replay` also takes the id of a `RETRYING`
+    event that no process has claimed. It makes the event due now, and does not reset its attempts.
+    To include such events in a filter or in --all, add --retrying. Replayed events wait while the
+    subscriber is paused.
+    """
     if out_of_order and subscriber is not None:
         problem = "--out-of-order applies only to the outbox: a subscriber's skip is permanent"
         raise CommandError(problem, USAGE_ERROR)
@@ -106,8 +123,38 @@ def skip(
 ) -> int:
     """Abandon FAILED messages to unblock their aggregates.
 
-    With --subscriber, an id may also name a retrying, pending or running event. Ending a running
-    handler takes up to a third of durable.lease. To drop waiting jobs by filter, use `cancel`.
+    It takes message ids, filters or --all, and reports its result as `replay` does. It stores the
+    reason and the operator in each row. Skipping an event leaves a gap for a watermark inbox.
+
+    With --subscriber, a skip is permanent. Subscribers that depend on this one then handle the
+    event.
+
+    Skip a pending or running event
+
+    `skip --subscriber NAME MESSAGE_ID` takes any unfinished event. Filters and --all take only dead
+    letters, and count the waiting jobs that they leave for `cancel`. In Python, `skip(ids, ...,
+    only_failed=True)` leaves pending and running events alone.
+
+    A waiting event is skipped at once, while an earlier event of its aggregate keeps running. An
+    event that a dead process holds is skipped when the lease expires.
+
+    For a running event, the command waits until the process renews its lease, about a third of
+    `durable.lease` at most. The process cancels an `async def` handler, but a plain `def` handler
+    keeps running until it returns. The worker then logs a warning, and `status` no longer shows the
+    call. The handler's transaction is rolled back, but its other side effects may still happen. If
+    the handler commits first, the event stays `DONE`, and the command reports that and exits with
+    1.
+
+    In a running batch, skipping the event that `status` shows ends the call. The other events run
+    again without using an attempt.
+
+    If the event is running in the open transaction of a frozen process, the command fails soon
+    after the lease expires, and names the process if it is known. Pause the subscriber, stop the
+    process, skip again, and resume. On SQLite, the command also fails while a handler holds the
+    write lock. Stop the process that it names, and skip before you restart it.
+
+    If the command fails or is interrupted while it waits, the process may still end the call. The
+    event then runs again.
     """
     actor = options.checked_operator(by, reason)
     change = BulkChange("skip", "skipped", dry_run=dry_run, is_confirmed=yes, as_json=as_json)

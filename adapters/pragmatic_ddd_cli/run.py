@@ -70,7 +70,25 @@ def run(
         typer.Option(case_sensitive=False, help="The minimum level to log. Default: info."),
     ] = None,
 ) -> int:
-    """Run the relay, the consumers or both."""
+    """Run the relay, the consumers or both.
+
+    If the application configures logging, --log-level still sets the level of the library's
+    loggers, and the application's handlers write the records. At the level `info`, the worker logs
+    its set-up and each call.
+
+    --once fires timers, sends the due events, purges and exits. It exits with 1 if an outage has
+    left due events unsent, but not for a dead letter. It cannot be combined with --health-port,
+    --subscriber or --except-subscriber.
+
+    With a broker, --once receives no events and runs no subscribers. With change data capture, it
+    sends none either. Without a broker, it also runs the subscribers, including for the events that
+    they raise. It does not wait for retries and delays that are due later.
+
+    --once waits about 10 seconds in total for a subscriber's rate limit. It then logs a warning,
+    and leaves the remaining events to the next run. Without a `burst`, a run therefore makes about
+    ten calls at 60 a minute, and one call at 10 an hour. If events arrive faster than that, use a
+    worker that keeps running.
+    """
     name = app or os.environ.get(APP_VARIABLE)
     if not name or database is not None:
         problem = "run needs --app MODULE:NAME, which defines the database, events and broker"

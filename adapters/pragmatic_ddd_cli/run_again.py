@@ -18,7 +18,11 @@ def run_again(
     database: Annotated[str | None, typer.Option(hidden=True)] = None,
     as_json: options.Json = False,
 ) -> None:
-    """Run a finished job again, under a new id."""
+    """Run a finished job again, under a new id.
+
+    It needs --app, names the subscribers that will run, and asks unless you pass --yes or
+    --dry-run. The JSON result has the new `message_id`, `subscribers` and `dry_run`.
+    """
     new_id = None
     with opened(app, database, None) as target:
         target.mention_unreadable_tables()

@@ -35,7 +35,12 @@ def list_sagas(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """List the instances of one saga or all, oldest first."""
+    """List the instances of one saga or all, oldest first.
+
+    A key whose starting event fails is listed as `WAITING`. If services share a saga name, --group
+    selects whose failures count. In Python, use `app.sagas`. The JSON result has `instances` and
+    `next_after`.
+    """
     age = options.parse_age("--older-than", older_than)
     with opened(app, database, table) as target:
         target.require(target.subscribers().tables.sagas)
@@ -65,7 +70,11 @@ def show(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Show an instance with its state, timers and errors."""
+    """Show an instance with its state, timers and errors.
+
+    The JSON result adds `timers`, `failures` and `state` to the keys of `sagas list`. Without
+    SELECT on the saga's table, it has `state_problem` instead of the state.
+    """
     with opened(app, database, table) as target:
         target.require(target.subscribers().tables.sagas)
         sagas = target.sagas(group)

@@ -1,4 +1,29 @@
-"""The ``status`` command."""
+"""The ``status`` command.
+
+JSON field:
+    pending, processing, failed: The number of outbox messages in each status. Messages on a broker
+        are not counted.
+    oldest_unsent_seconds: The age of the oldest ``PENDING`` or ``PROCESSING`` message, or 0.
+    unconfirmed, oldest_unconfirmed_seconds: The number of messages that wait for the CDC connector,
+        and the age of the oldest, or 0.
+    sent_per_second: The drain rate over the last minute at most.
+    blocked_aggregates: The number of aggregates that wait for a dead letter or for the retry of a
+        failed send.
+    blocked: The first ``--limit`` of them: those with a dead letter first, then by ``waiting``.
+    destination: Where the outbox sends, or ``null`` if that is unknown.
+    subscribers: The durable subscribers, or ``null`` if the database denies access to their tables.
+        MySQL and MariaDB hide such tables, so the list is empty there.
+    timers: ``overdue`` and ``oldest_overdue_seconds``; ``null`` without access.
+    sagas: Each saga's ``name``, ``running``, ``waiting``, ``failing`` and
+        ``oldest_running_seconds``; ``null`` without access.
+    mismatches: The differences between the code and the stored work, each with ``problem``,
+        ``fix``, ``count`` and ``stranded``; ``null`` without ``--app``, or for another group.
+    problems: The problems, each with ``code``, ``problem`` (the text) and ``fails_check``.
+
+Each item of ``blocked`` has ``aggregate_type``, ``aggregate_id`` and ``waiting``, the number of
+messages behind the blocking one. ``message_id``, ``event_type``, ``status``, ``attempts`` and
+``error`` describe the blocking message.
+"""
 
 import functools
 from collections.abc import Callable
@@ -44,7 +69,13 @@ def status(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> int:
-    """Show the backlog, and what is blocked and why."""
+    """Show the backlog, and what is blocked and why.
+
+    It covers the outbox and each durable subscriber. The output ends with a list of problems, which
+    the console also shows. With --check, the command suits a monitoring script: it exits with 1
+    unless all of the problems are warnings. Its cost does not grow with the number of finished
+    rows.
+    """
     with opened(app, database, table) as target:
         report = target.operations.status(limit=limit)
         destination = _destination(target.operations.store)

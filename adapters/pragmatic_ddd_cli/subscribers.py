@@ -40,7 +40,11 @@ def pause(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Stop handling its events, but keep storing them."""
+    """Stop handling its events, but keep storing them.
+
+    The pause applies to all processes, and survives a restart. Events that are already claimed may
+    still be handled. The JSON result has `group`, `name` and `paused`.
+    """
     with opened(app, database, table) as target:
         subscriber = target.subscribers(group).named(name)
         subscriber.pause()
@@ -57,7 +61,10 @@ def resume(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """End a pause that an operator or an error caused."""
+    """End a pause that an operator or an error caused.
+
+    The error is one that `pause_on` names. The JSON result has `group`, `name` and `paused`.
+    """
     with opened(app, database, table) as target:
         subscriber = target.subscribers(group).named(name)
         subscriber.resume()
@@ -80,7 +87,21 @@ def remove(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Unregister one that left the code, and drop its events."""
+    """Unregister one that left the code, and drop its events.
+
+    It deletes all of the subscriber's deliveries, including the finished ones that deduplicate.
+    With --event-type, it deletes only the unfinished deliveries of that name. The JSON result adds
+    `group`, `name` and `event_type`.
+
+    `remove` is a bulk change that counts the unfinished events. Later events and dependent
+    subscribers run without them. The command exits with 1 if a process has served the subscription
+    in the last 30 seconds, because that process would register it again. If a slow transaction
+    stores an event after the removal, `status` still counts it; run `remove` again.
+
+    `remove` does not drop jobs in timers or in the outbox, and says how many it leaves. Removing a
+    subscriber's last event name also ends its pause, so the command exits with 1 while the outbox
+    holds jobs of a paused subscriber. Cancel them first.
+    """
     change = BulkChange("drop", "dropped", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:
         subscriber = target.subscribers(group).named(name)

@@ -1,4 +1,20 @@
-"""The outbox that a command works on, from ``--app`` or ``--database``."""
+"""The outbox that a command works on, from ``--app`` or ``--database``.
+
+``--app`` names an ``Application``, a sync or async function without arguments that returns one, or
+a lifespan that yields one. The current directory is on the import path.
+
+``--database`` takes a URL with a sync or async driver. Without a driver, psycopg or PyMySQL is
+used. The outbox table is ``outbox_message``, unless you pass ``--table``.
+
+Without ``--app`` and ``--database``, the command reads ``PRAGMATIC_DDD_APP``, then
+``PRAGMATIC_DDD_DATABASE``. The latter keeps a password out of the process list. A SQLite file must
+exist, except for ``schema``.
+
+``list``, ``show``, ``replay`` and ``skip`` work on the outbox, or with ``--subscriber NAME`` on the
+events that are stored for a durable subscriber. ``--app`` selects the application's group.
+``--database`` covers all groups in the outbox's schema; add ``--group NAME`` if several have a
+subscriber of that name. Running processes notice a change within ``durable.poll-interval``.
+"""
 
 import contextlib
 import functools

@@ -51,7 +51,12 @@ def list_timers(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """List timers in the order in which they fire."""
+    """List timers in the order in which they fire.
+
+    A `fired` timer waits for its saga. Filtering by type or aggregate may scan the table, unless
+    both aggregate options are given. The JSON result has `timers` and `next_after`. In Python, use
+    `app.timers`.
+    """
     where = _filter(kind, event_type, aggregate_type, aggregate_id, overdue=overdue)
     with opened(app, database, table) as target:
         target.require(target.subscribers().tables.timers)
@@ -90,8 +95,20 @@ def show(
         print_fields(fields | {f"header {name}": value for name, value in detail.headers.items()})
 
 
-@cli.command("cancel", help="Delete timers and their events, by id or by filter.")
-@cli.command("fire", help="Make timers due now, by id or by filter.")
+@cli.command(
+    "cancel",
+    help=(
+        "Delete timers and their events, by id or by filter.\n\n"
+        "A recurring event can return. The JSON result adds `ids` and `ignored`."
+    ),
+)
+@cli.command(
+    "fire",
+    help=(
+        "Make timers due now, by id or by filter.\n\n"
+        "A running process then fires them. The JSON result adds `ids` and `ignored`."
+    ),
+)
 def change(
     context: typer.Context,
     timer_ids: Annotated[list[str] | None, typer.Argument(metavar="[ID]...")] = None,

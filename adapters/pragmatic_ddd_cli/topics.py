@@ -64,7 +64,46 @@ def create(
     app: options.App = None,
     as_json: options.Json = False,
 ) -> int:
-    """Create missing topics and groups on RocketMQ or Kafka. Existing ones are never changed."""
+    """Create missing topics and groups on RocketMQ or Kafka. Existing ones are never changed.
+
+    It creates the topics of the application's events. If the application has subscribers, it also
+    creates `<group>-dead-letter`, the delay topic if a delay is set, and on RocketMQ the consumer
+    group. If `cdc.connect-url` is set or `outbox.mode` is not `relay`, it adds the connector's
+    topics, with one partition each. It does not connect to the database. In Python, call
+    `app.create_topics()` with the same options; --from is `start_from`.
+
+    It never changes an existing topic or group, because another queue count would move aggregates
+    and reorder their events. So it is safe to run on every deploy. Without Kafka or RocketMQ, it
+    creates nothing and exits with 0.
+
+    The JSON result has `ok`, `dry_run` and `results` (each with `kind`, `name`, `status` and
+    `detail`). The kind is `topic`, `group`, or with --from `position`, under the name of its topic.
+    The status is `created`, `exists`, `differs` or `failed`, or `missing` in a dry run.
+
+    `differs` means that a topic does not match an option, that a RocketMQ topic is read-only or
+    spans several brokers without a pin, or that the group has a position in only some queues. The
+    command still exits with 0.
+
+    `failed` means that a topic or group could not be created, that RocketMQ's queue counts or pin
+    would strand events, or that gRPC cannot use its type or group setting. The command continues
+    with the other topics, and then exits with 1.
+
+    On RocketMQ, run the command while all brokers are up, with an administrator's account. Name
+    servers forget a stopped broker, so the command could create one of its unpinned topics again on
+    another broker. In a deploy, pass --broker-name, so that it fails instead. A new pinned topic
+    also needs every name server, because each stores the pin. The gRPC adapter needs
+    `rocketmq-grpc.name-server`, and particular topic types.
+
+    --broker-name is required if RocketMQ has several brokers. Repeat it to spread new topics over
+    them, and to pin the topics. --from applies to each consumed topic that is new to the group.
+    With another broker than RocketMQ, or without subscribers, it is a usage error.
+
+    On Kafka, new topics have `cleanup.policy=delete`. If `kafka.largest-body-bytes` or
+    `kafka.delay` exceeds what Kafka's defaults allow, they get a matching `max.message.bytes` or
+    `retention.ms`. With several brokers, a single replica gets a warning in `detail`. If
+    --replication is 3 or more, `min.insync.replicas` is set to a majority; otherwise it is the
+    cluster's default.
+    """
     if not all(one.strip() for one in broker_names or ()):
         raise CommandError("--broker-name must not be blank", USAGE_ERROR)
     results = required_application(app, "topics create").create_topics(

@@ -68,7 +68,60 @@ def print_status(report: StatusReport, destination: str | None) -> None:
 
 
 def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
-    """Return one item of ``subscribers`` in the result of ``status``."""
+    """Return one item of ``subscribers`` in the result of ``status``.
+
+    Field of a subscriber:
+        group, name: Its consumer group and name. ``--group NAME`` shows only one group.
+        pending, retrying, failed: The waiting or running events, those of them that wait for a
+            retry, and the dead letters.
+        in_outbox, oldest_in_outbox_seconds: The unsent events and jobs with its event names, which
+            are not ``pending`` yet, and the age of the oldest, or 0. Outbox dead letters, timers
+            and messages in a broker are not counted.
+        has_worker: Whether a process has served it in the last 30 seconds, or holds a valid lease.
+            A new subscription counts as served when it is registered.
+        stalled: Whether its workers run, but have finished none of its due work for five minutes.
+        suspects: The ids of its events that are suspected of crashing a worker.
+        consecutive_failures: With ``latest_only``, its failures in a row; otherwise 0.
+        oldest_pending_seconds: The age of the oldest pending event, less the subscriber's delay, or
+            0.
+        handled_per_second: Its rate, computed like ``sent_per_second``.
+        paused, pause_error: Whether it is paused, and the ``pause_on`` error unless an operator
+            paused it.
+        unserved: Its event names that no process has served for 5 minutes.
+        withdrawn: The number of aggregates that each withdrawn event name blocks.
+        blocked_aggregates, blocked: As for the outbox, including those that a withdrawn event
+            blocks.
+        activity: The first of the following activities that applies.
+        read_model: A read model's ``phase``, its number of past ``events``, how many are ``done``
+            in that phase, and the ``error`` of a failed load; otherwise ``null``.
+        held_aggregates, held: The number of aggregates that processes have claimed, and up to
+            ``--limit`` of them, the longest held first.
+
+    Activity:
+        paused: The subscriber is paused.
+        unserved: The subscriber has an ``unserved`` event name.
+        blocked: The subscriber is blocked by a withdrawn event.
+        no_worker: The subscriber has events that are pending or in the outbox, and ``has_worker``
+            is false. The table says ``no worker`` even if nothing is waiting.
+        failing: The subscriber has 10 consecutive failures, has a dead letter and no success in the
+            last minute, or has stalled.
+        slow: The subscriber has held an aggregate for longer than
+            ``consumer.slow-handler-threshold``.
+        building: The subscriber is a read model that has not handled all past events.
+        retrying: The subscriber has a retry, and no success in the last minute.
+        throttled: The subscriber has events that wait for its rate limit.
+        active: The subscriber is in none of these states.
+
+    Field of a held aggregate:
+        aggregate_type, aggregate_id, message_id, event_type: The aggregate, and its event that is
+            running or is about to.
+        process: The holder's ``host:pid``. A ``*`` replaces the middle of a long host name.
+        since, age_seconds: The time of the claim, and the time since then.
+        slow: Whether the age exceeds ``consumer.slow-handler-threshold``. Without ``--app``, its
+            default applies.
+        expired: Whether the holder has failed to renew its lease.
+        suspect: Whether the event is suspected of crashing its worker.
+    """
     return {
         "group": status.group,
         "name": status.name,

@@ -320,19 +320,22 @@ def _are_valid(lines: Sequence[str]) -> bool:
 class KafkaConfig(KafkaSecurity):
     """The settings of ``KafkaEventManager``. Their keys are ``kafka.bootstrap-servers`` and so on.
 
-    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
-    subscriber's own ``retry=`` and ``delay=`` replace them.
+    The settings for consumer threads, retries and delays are for non-durable subscribers. A durable
+    subscriber's own ``concurrency=``, ``retry=`` and ``delay=`` replace them.
+
+    The event manager's ``longest_call``, the maximum duration of one send, is ``send_timeout`` plus
+    2 s.
 
     Attributes:
         bootstrap_servers: The ``host:port`` of one or more brokers, separated by commas.
         client_id: The application's name in the brokers' logs, metrics and quotas.
         durability: ``all`` (``acks=all``, idempotent), or the weaker ``leader`` (``acks=1``).
         send_timeout: The time allowed for one confirmation.
-        largest_body_bytes: The maximum payload size. The default leaves space for headers within
-            Kafka's default ``max.message.bytes`` of 1,048,588.
-        sends_side_by_side: The number of concurrent publish calls.
-        consumer_group: The name shared by a service's processes. Required if there are
-            subscribers.
+        largest_body_bytes: Larger payloads are rejected permanently. The default leaves space for
+            headers within Kafka's default ``max.message.bytes`` of 1,048,588.
+        sends_side_by_side: The number of concurrent publish calls outside pipelined batches.
+        consumer_group: The name shared by a service's processes. Required if there are subscribers.
+            If it is not set, ``Application.service`` uses its own name.
         group_instance_id: A unique name for static membership. A process that restarts within
             the session timeout keeps its partitions, without a rebalance.
         auto_offset_reset: Where to start without a valid offset: ``earliest`` or ``latest``.
@@ -342,19 +345,24 @@ class KafkaConfig(KafkaSecurity):
         retry_backoff_cap: The maximum backoff. To preserve order, the whole partition waits.
         delay: The delay for subscribers with ``DELAYED`` delivery. Zero calls them immediately.
         session_timeout: The time after which the group removes a crashed consumer.
-        max_poll_interval: The rebalance timeout. A partition that must move waits up to 90% of
-            it for its running handler, after which its next consumer may repeat the event.
+        max_poll_interval: The rebalance timeout. A partition that must move waits up to 90% of it
+            for its running handler, after which its next consumer may repeat the event. It must be
+            at least ``session_timeout``.
         shutdown_timeout: How long ``shutdown`` waits for running handlers.
         check_at_start: Whether ``start`` fails if no broker responds or a topic is missing.
         client_settings: Additional librdkafka properties, each as ``name=value``. Those that the
-            delivery guarantees depend on are rejected.
-        security_protocol: ``plaintext``, ``ssl``, ``sasl_plaintext`` or ``sasl_ssl``.
+            delivery guarantees depend on, such as ``acks``, are rejected. A string is split only at
+            commas that a space or a property name follows, so
+            ``debug=broker,topic,compression.type=zstd`` sets two properties. Use a list if a
+            password contains a comma.
+        security_protocol: ``plaintext``, ``ssl``, ``sasl_plaintext`` or ``sasl_ssl``. The setting
+            may be in any letter case.
         sasl_mechanism: ``PLAIN``, ``SCRAM-SHA-256``, ``SCRAM-SHA-512``, ``GSSAPI`` or
-            ``OAUTHBEARER``. Required with a SASL protocol.
+            ``OAUTHBEARER``. Required with a SASL protocol. The setting may be in any letter case.
         sasl_username: The user name, for ``PLAIN`` and ``SCRAM``.
         sasl_password: The user's password.
-        ssl_ca_file: The trusted certificates. ``None`` uses the system's.
-        ssl_certificate_file: The client certificate.
+        ssl_ca_file: The trusted certificates. If it is not set, the system's are used.
+        ssl_certificate_file: The client certificate. Set it together with ``ssl_key_file``.
         ssl_key_file: Its private key.
         ssl_key_password: The password of the private key.
     """

@@ -53,16 +53,18 @@ _OUTAGE_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(
 class LocalEventManagerConfig:
     """Settings for a ``ThreadPoolEventManager``.
 
-    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
-    subscriber's own ``retry=`` and ``delay=`` replace them.
+    Without a broker, ``ThreadPoolEventManager`` runs the non-durable subscribers. For a durable
+    subscriber, its own ``retry=`` and ``delay=`` replace the retry and delay settings.
 
     Attributes:
-        workers: The number of threads that call subscribers (``event.local.workers``).
+        workers: The number of threads that call subscribers.
         queue_size: The number of calls that can wait for a worker. When the queue is full, the
             publishing thread makes the call.
-        retries: The number of retries for a subscriber that fails on a worker.
+        retries: The number of retries for a subscriber that fails on a worker, which is a dependent
+            or delayed one.
         retry_delay: The backoff before each retry.
-        delay: The delay before a subscriber with ``DELAYED`` delivery is called.
+        delay: The delay before a subscriber with ``DELAYED`` delivery is called. It begins once its
+            dependencies have finished.
         longest_call: The maximum time that the outbox may assume for all root subscribers of one
             stored message. Handlers must stay within it, because they cannot be interrupted.
         shutdown_timeout: How long ``shutdown`` waits for queued, delayed and running calls.

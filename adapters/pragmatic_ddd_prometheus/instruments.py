@@ -1,4 +1,18 @@
-"""The Prometheus collectors, which exist once per registry, and the limit on their labels."""
+"""The Prometheus collectors, which exist once per registry, and the limit on their labels.
+
+- An age is 0 if nothing waits.
+- The label ``path`` is ``eager``, ``relay``, or ``direct`` for a send without the outbox.
+- If a Prometheus job has several outboxes, name each, as in ``PrometheusMetrics(outbox="orders")``.
+- Combine gauges with ``max``, not ``sum``. Each relay measures the whole outbox every 30 s. Each
+  durable consumer measures its group, sagas and timers every 10 s, or less often if that is slow;
+  all roles report timers. Gauges freeze in a database outage and vanish with their processes, so
+  also alert on ``up``.
+- A custom store must set ``ClaimedMessage.stored_at`` to report the latency.
+- Change data capture reports no sends or latency. Its lag includes up to a second between
+  confirmations, and without read-back also ``offset.flush.interval.ms``.
+- Labels never contain ids. Beyond 500 event types or subscribers per process, counters use
+  ``(other)``.
+"""
 
 import functools
 import threading
@@ -33,64 +47,89 @@ class Instruments:
         gauge = functools.partial(
             Gauge, namespace="pragmatic_ddd", registry=registry, multiprocess_mode="mostrecent"
         )
-        self.backlog = gauge("outbox_backlog", "Unsent outbox rows.", ["outbox", "state"])
+        self.backlog = gauge(
+            "outbox_backlog",
+            "Outbox rows that are pending, processing or failed.",
+            ["outbox", "state"],
+        )
         self.oldest_unsent_age = gauge(
             "outbox_oldest_unsent_age_seconds",
             "Age of the oldest pending or processing row.",
             ["outbox"],
         )
         self.unconfirmed = gauge(
-            "outbox_unconfirmed", "Rows stored in cdc mode and not confirmed yet.", ["outbox"]
+            "outbox_unconfirmed",
+            "Rows stored in cdc mode and not confirmed yet. outbox_backlog excludes them.",
+            ["outbox"],
         )
         self.cdc_lag = gauge(
             "outbox_cdc_lag_seconds", "Age of the oldest unconfirmed row.", ["outbox"]
         )
         self.last_round = gauge(
             "relay_last_round_timestamp_seconds",
-            "When the relay last finished a round.",
+            "When the relay last finished a round. It advances while the relay is idle or the "
+            "broker is down, but not while the database is down.",
             ["outbox"],
         )
         self.latency = Histogram(
             "pragmatic_ddd_commit_to_broker_seconds",
-            "Time from storing a message to the broker's confirmation.",
+            "Time from storing a message to the broker's confirmation. It uses the database "
+            "clock, and includes retries and time as a dead letter.",
             ["path"],
             buckets=_LATENCY_BUCKETS,
             registry=registry,
         )
         self.by_retries = counter(
-            "outbox_sent_by_retries", "Sent outbox messages, by retries needed.", ["retries"]
+            "outbox_sent_by_retries",
+            "Sent outbox messages, by the retries needed: 0, 1, 2, 3-4, 5-9 or 10+.",
+            ["retries"],
         )
         self.outbox_dead_letters = counter(
-            "outbox_dead_letters", "Outbox messages that became FAILED.", ["event_type"]
+            "outbox_dead_letters",
+            "Outbox messages that became FAILED. Unreadable rows show only in outbox_backlog.",
+            ["event_type"],
         )
         self.left_to_relay = counter(
             "left_to_relay", "Messages that the eager publisher left for the relay to send."
         )
         self.leases_lost = counter(
-            "leases_lost", "Results rejected because the row had a new owner.", ["path"]
+            "leases_lost",
+            "Results rejected because the row had a new owner. Each may mean a duplicate.",
+            ["path"],
         )
         self.relay_errors = counter(
-            "relay_errors", "Failed relay rounds, maintenance steps and store calls."
+            "relay_errors",
+            "Failed relay rounds, confirmation rounds, maintenance steps and store calls.",
         )
         self.discarded = counter(
-            "events_discarded", "Messages that no consumer was bound to.", ["event_type"]
+            "events_discarded",
+            "Messages without a bound queue, dropped because rabbitmq.unroutable is discard.",
+            ["event_type"],
         )
         self.cdc_skipped = counter(
             "outbox_cdc_skipped", "Rows that the connector passed without sending them."
         )
         self.stalled = counter(
             "consumer_stalled_seconds",
-            "Time during which at least one message of a consumer was held up.",
+            "Time during which at least one message of a consumer was held up. The reason is "
+            "retry (of a non-durable subscriber), slow_handler or database. For durable "
+            "subscribers, storing and handling each count an outage.",
             ["group", "reason"],
         )
         self.timeouts = counter(
             "handler_timeouts", "Calls that exceeded their timeout.", ["subscriber"]
         )
         self.throttled = counter(
-            "subscriber_throttled_seconds", "Time spent waiting for a rate limit.", ["subscriber"]
+            "subscriber_throttled_seconds",
+            "Time spent waiting for a rate limit. It is added when the wait begins.",
+            ["subscriber"],
         )
         self.subscriber_gauges = SubscriberGauges(gauge)
-        self.timers_fired = counter("timers_fired", "Fired timers.", ["kind", "event_type"])
+        self.timers_fired = counter(
+            "timers_fired",
+            "Fired timers. The kind is event, recurring, timeout or early.",
+            ["kind", "event_type"],
+        )
         self.timer_lateness = Histogram(
             "pragmatic_ddd_timer_lateness_seconds",
             "Time from a timer's due time to its firing.",
@@ -102,7 +141,11 @@ class Instruments:
         self.oldest_overdue_age = gauge(
             "timer_oldest_overdue_age_seconds", "How long the oldest timer is overdue.", ["outbox"]
         )
-        self.sagas = gauge("saga_instances", "Unfinished instances.", ["outbox", "saga", "state"])
+        self.sagas = gauge(
+            "saga_instances",
+            "Saga instances that are running or waiting.",
+            ["outbox", "saga", "state"],
+        )
         self.oldest_saga_age = gauge(
             "saga_oldest_running_age_seconds",
             "Age of the oldest running instance.",
@@ -110,19 +153,28 @@ class Instruments:
         )
         self.saga_ignored = counter(
             "saga_events_ignored",
-            "Events that reached no saga method.",
+            "Events that reached no saga method. The reason is completed or missing for the "
+            "instance, or cancelled for a timeout.",
             ["saga", "event_type", "reason"],
         )
         self.unrecognized = counter(
             "messages_unrecognized", "Ignored messages that no decoder recognized.", ["group"]
         )
-        self._sends = counter("sends", "Sends to the broker.", ["event_type", "path", "result"])
+        self._sends = counter(
+            "sends",
+            "Sends to the broker. The result is success or failure.",
+            ["event_type", "path", "result"],
+        )
         self._calls = counter(
-            "subscriber_calls", "Calls to subscribers.", ["event_type", "subscriber", "result"]
+            "subscriber_calls",
+            "Calls to subscribers. Each event of a batch counts, but a RetryLater that uses no "
+            "attempt does not.",
+            ["event_type", "subscriber", "result"],
         )
         self._consumer_dead_letters = counter(
             "consumer_dead_letters",
-            "Subscriber failures that the consumer does not retry.",
+            "Dead letters, counted once for each failed subscriber. A label is (unknown) if the "
+            "message does not reveal it.",
             ["event_type", "subscriber"],
         )
         for path in (PublishPath.EAGER, PublishPath.RELAY):

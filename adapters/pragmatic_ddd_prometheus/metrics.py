@@ -1,4 +1,9 @@
-"""``IEventMetrics`` for prometheus-client."""
+"""``IEventMetrics`` for prometheus-client.
+
+``PrometheusMetrics`` objects with the same registry share their series. With
+``PROMETHEUS_MULTIPROC_DIR``, ``metrics.exposition()`` and ``metrics.registry`` cover all processes,
+even those that have exited. A removed subscriber's gauges then drop to 0 instead of disappearing.
+"""
 
 import collections
 import datetime as dt

@@ -15,7 +15,7 @@ class SubscriberGauges:
         labels = ["group", "subscriber"]
         self._backlog = gauge(
             "subscriber_backlog",
-            "Unfinished deliveries of a durable subscriber.",
+            "Deliveries of a durable subscriber that are pending, retrying or failed.",
             [*labels, "state"],
         )
         self._age = gauge(
@@ -28,7 +28,7 @@ class SubscriberGauges:
         )
         self._consecutive_failures = gauge(
             "subscriber_consecutive_failures",
-            "Failures in a row, of one aggregate or of all, across superseded events.",
+            "Failures in a row of a subscriber with latest_only, for one aggregate or for all.",
             labels,
         )
         self._reported: dict[str, set[str]] = {}

@@ -93,24 +93,30 @@ def _url(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
 class RabbitMqConfig:
     """The settings of ``RabbitMqEventManager``. Their keys are ``rabbitmq.url`` and so on.
 
-    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
-    subscriber's own ``retry=`` and ``delay=`` replace them.
+    The settings for consumer threads, retries and delays are for non-durable subscribers. A durable
+    subscriber's own ``concurrency=``, ``retry=`` and ``delay=`` replace them.
+
+    The event manager's ``longest_call``, the maximum duration of one send, is ``connect_timeout``
+    plus ``confirm_timeout`` plus 1 s, excluding DNS lookups.
 
     Attributes:
         url: ``amqp://user:password@host:port/virtual-host``, or ``amqps`` for TLS. Separate the
             nodes of a cluster with commas. Omitted from ``repr`` and errors.
-        tls_ca_file: The trusted certificates. ``None`` uses the system's.
+        tls_ca_file: The trusted certificates. If it is not set, the system's are used.
         tls_certificate_file: The client certificate, if the broker requires one.
         tls_key_file: Its private key, if that is in a separate file.
         connection_name: The prefix of the names shown by the broker's management tools.
-        consumer_group: The name shared by a service's processes, and of their exchange and
-            queues. Required if there are subscribers.
+        consumer_group: The name shared by a service's processes, and of their exchange and queues.
+            Required if there are subscribers. If it is not set, ``Application.service`` uses its
+            own name.
         durability: The type of the group's queues: ``quorum``, or the weaker ``classic``.
-        topology: Whether exchanges, queues and bindings are declared, checked or trusted.
+        topology: Whether exchanges, queues and bindings are declared, checked or trusted at
+            startup.
         unroutable: What happens to an event that no queue is bound for. With ``fail``, it is
             retried and blocks its aggregate. With ``discard``, it is counted and treated as sent.
-        queues: The number of queues in the group. Several queues spread the broker's
-            load and need the consistent-hash plugin. It cannot be changed later.
+        queues: The number of queues in the group, each with one active consumer. Several queues
+            spread the broker's load and need the consistent-hash plugin. It cannot be changed
+            later.
         prefetch: The maximum number of unacknowledged events per queue in one process.
         consumer_threads: The number of aggregates whose events are handled concurrently.
         max_attempts: The number of attempts after which an event is dead-lettered.
@@ -122,7 +128,7 @@ class RabbitMqConfig:
         confirm_timeout: The time allowed for a publisher confirm.
         heartbeat: The heartbeat interval, in whole seconds. A connection that is silent for two
             intervals is closed.
-        sends_side_by_side: The number of concurrent publish calls.
+        sends_side_by_side: The number of concurrent publish calls outside pipelined batches.
         largest_body_bytes: Larger events are rejected permanently. The default is RabbitMQ 4's.
         shutdown_timeout: How long ``shutdown`` waits for running handlers.
     """

@@ -59,19 +59,24 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
 class RedisConfig:
     """The settings of ``RedisStreamsEventManager``. Their keys are ``redis.url`` and so on.
 
-    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
-    subscriber's own ``retry=`` and ``delay=`` replace them.
+    The retry and delay settings are for non-durable subscribers. A durable subscriber's own
+    ``retry=`` and ``delay=`` replace them.
+
+    The event manager's ``longest_call``, the maximum duration of one send, is three times
+    ``send_timeout``, or five times with TLS.
 
     Attributes:
         url: ``redis://host:port/database``, ``rediss://…`` for TLS, or ``unix:///path``. It may
             include credentials, and is omitted from ``repr`` and errors.
-        username: The user name, if it is not in the URL.
-        password: The password, if it is not in the URL. Omitted from ``repr`` and errors.
-        tls_ca_file: The trusted certificates. ``None`` uses the system's.
+        username: The user name. If the URL has one too, they must match.
+        password: The password. If the URL has one too, they must match. Omitted from ``repr`` and
+            errors.
+        tls_ca_file: The trusted certificates. If it is not set, the system's are used.
         tls_certificate_file: The client certificate, if the server requires one.
         tls_key_file: Its private key.
-        consumer_group: The name shared by a service's processes. Required if there are
-            subscribers. Dead letters go to the stream ``<group>-dead-letter``.
+        consumer_group: The name shared by a service's processes. Required if there are subscribers.
+            Dead letters go to the stream ``<group>-dead-letter``. If it is not set,
+            ``Application.service`` uses its own name.
         new_group_starts_at: ``oldest`` gives a new group all existing entries. ``newest`` gives
             it only those added after its creation.
         partitions: The number of streams per topic, which limits consumer concurrency. All
@@ -80,15 +85,15 @@ class RedisConfig:
         durability: What a receipt guarantees: ``memory``, ``append-only`` or ``synced``.
         replicas: The number of replicas that must also acknowledge each event.
         max_length: The approximate number of entries that a stream keeps. Older ones are deleted,
-            **even if a group has not read them**. ``None`` keeps all.
-        largest_body_bytes: Larger events are rejected.
+            **even if a group has not read them**. By default, all are kept.
+        largest_body_bytes: Larger events are rejected permanently.
         max_attempts: The number of attempts after which an event is dead-lettered.
         retry_backoff_base: The backoff before the second attempt. It doubles after each failure.
         retry_backoff_cap: The maximum backoff. To preserve order, the whole stream waits.
         delay: The delay for subscribers with ``DELAYED`` delivery. Zero calls them immediately.
         lease: The time after which other consumers take over a crashed consumer's streams.
         read_count: The maximum number of entries per read.
-        sends_side_by_side: The number of concurrent publish calls.
+        sends_side_by_side: The number of concurrent publish calls outside pipelined batches.
         shutdown_timeout: How long ``shutdown`` waits for running handlers.
         check_at_start: Whether ``start`` fails if the server is unreachable.
     """

@@ -61,8 +61,11 @@ def _zero(_: object, attribute: "attrs.Attribute[int]", value: int) -> None:
 class RocketMqConfig:
     """The settings of ``RocketMqEventManager``. Their keys are ``rocketmq.name-server`` and so on.
 
-    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
-    subscriber's own ``retry=`` and ``delay=`` replace them.
+    The settings for consumer threads, retries and delays are for non-durable subscribers. A durable
+    subscriber's own ``concurrency=``, ``retry=`` and ``delay=`` replace them.
+
+    The event manager's ``longest_call``, the maximum duration of one send, is ``send_msg_timeout``
+    plus 1 s, or twice that with Java formats.
 
     Attributes:
         name_server: The ``host:port`` of each name server, separated by "," or ";". The native
@@ -72,10 +75,13 @@ class RocketMqConfig:
         consumer: ``builtin`` consumes without librocketmq. ``native`` consumes through it, and can
             lose or reorder events.
         producer_group: The RocketMQ producer group.
-        consumer_group: The name shared by a service's processes. Required if there are
-            subscribers. Dead letters go to the topic ``<group>-dead-letter``.
-        send_msg_timeout: The time allowed for one confirmation.
-        retry_times_when_send_failed: Must be 0, because the outbox does the retrying.
+        consumer_group: The name shared by a service's processes. Required if there are subscribers.
+            Dead letters go to the topic ``<group>-dead-letter``. If it is not set,
+            ``Application.service`` uses its own name.
+        send_msg_timeout: The time allowed for one confirmation. The built-in sender allows up to
+            0.5 s more.
+        retry_times_when_send_failed: Must be 0, because the outbox does the retrying. The client's
+            retries would reorder events across brokers.
         max_reconsume_times: The number of retries after the first failure, before an event is
             dead-lettered.
         reconsume_backoff_base: The backoff before the first retry. It doubles after each failure.
@@ -87,14 +93,16 @@ class RocketMqConfig:
             Zero calls them immediately.
         shutdown_timeout: How long ``shutdown`` waits for running handlers.
         check_at_start: Whether ``start`` fails unless a name server lists a broker.
-        library: The path of librocketmq. The default is the environment variable
+        library: The path of librocketmq. If it is not set, it is the environment variable
             ``PRAGMATIC_DDD_ROCKETMQ_LIBRARY``, and then the system's search path.
-        log_folder: The folder for librocketmq's log files. ``None`` uses the library's default.
-        access_key: The access key, if the brokers require authentication.
+        log_folder: The folder for librocketmq's log files, instead of ``~/logs``. It is set once
+            per process, and librocketmq 2.2.0 ignores it.
+        access_key: The access key, if the brokers require authentication. Set it together with
+            ``secret_key``.
         secret_key: The secret key.
         tls: Whether to use TLS and verify the servers' certificates. Like ``namespace``, it
             selects the built-in sender and cannot be combined with the native consumer.
-        tls_ca_file: The trusted certificates. ``None`` uses the system's.
+        tls_ca_file: The trusted certificates. If it is not set, the system's are used.
         tls_certificate_file: The client certificate, if the servers require one.
         tls_key_file: Its private key, if that is in a separate file.
         namespace: The namespace of a hosted service. Apache's servers ignore it.

@@ -59,15 +59,18 @@ def _topic(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
 class RocketMqGrpcConfig:
     """The settings of ``RocketMqGrpcEventManager``: ``rocketmq-grpc.endpoints`` and so on.
 
-    The retry and delay settings are for non-durable subscribers. With ``durable=True``, each
-    subscriber's own ``retry=`` and ``delay=`` replace them.
+    The settings for consumer threads, retries and delays are for non-durable subscribers. A durable
+    subscriber's own ``concurrency=``, ``retry=`` and ``delay=`` replace them.
+
+    The event manager's ``longest_call``, the maximum duration of one send, is about three times
+    ``send_timeout``, plus 1 s.
 
     Attributes:
         endpoints: The proxy's ``host:port``, or several IPv4 addresses separated by semicolons.
-        namespace: The RocketMQ namespace of topics and groups, if any.
-        consumer_group: The name shared by a service's processes. Required if there are
-            subscribers, and must exist as an orderly group. Dead letters go to the topic
-            ``<group>-dead-letter``.
+        namespace: The namespace of a hosted service. Apache's 5.3 proxy ignores it.
+        consumer_group: The name shared by a service's processes. Required if there are subscribers,
+            and must exist as an orderly group. Dead letters go to the topic
+            ``<group>-dead-letter``. If it is not set, ``Application.service`` uses its own name.
         send_timeout: The time allowed for one confirmation.
         sends_side_by_side: The maximum number of in-flight events.
         invisible_time: How long a received event is hidden from other consumers. It is extended
@@ -81,12 +84,14 @@ class RocketMqGrpcConfig:
         consumer_threads: The number of queues whose events are handled concurrently.
         delay: The delay for subscribers with ``DELAYED`` delivery, at most one day. Zero calls
             them immediately.
-        delay_topic: The topic of type DELAY for delayed copies. The default is ``<group>-delay``.
+        delay_topic: The topic of type DELAY for delayed copies. If it is not set, it is
+            ``<group>-delay``.
         shutdown_timeout: How long ``shutdown`` waits for running handlers.
         check_at_start: Whether ``start`` fails if the proxy is unreachable or a consumed topic is
             missing.
         tls: Whether to use TLS. The proxy's certificate is verified.
-        access_key: The access key, if the proxy requires authentication.
+        access_key: The access key, if the proxy requires authentication. Set it together with
+            ``secret_key``.
         secret_key: The secret key.
         name_server: The ``host:port`` of each name server, separated by "," or ";". Needed only to
             create topics, read dead letters, diagnose brokers and log where a new group starts,

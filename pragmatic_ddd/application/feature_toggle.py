@@ -54,9 +54,11 @@ def _check_percentage(_: object, attribute: "attrs.Attribute[float]", value: flo
 class FeatureConfig:
     """The settings of one feature, read from ``feature.<name>.*``.
 
+    ``ConfigurableFeatureToggle`` reads them. A declared feature without any settings is off.
+
     Attributes:
-        state: The required state. ``OFF`` and ``ON`` override ``percentage`` and ``allow``.
-        percentage: The share of subjects that a rollout includes, from 0 to 100.
+        state: The state of the feature. ``off`` and ``on`` override ``percentage`` and ``allow``.
+        percentage: The share of subjects that a rollout includes, from 0 to 100 in steps of 0.01.
         allow: The ids of subjects that a rollout includes regardless of the percentage.
     """
 

@@ -21,7 +21,20 @@ def log_fields(
     attempt: int | None = None,
     correlation_id: str | None = None,
 ) -> Fields:
-    """Return all keys, with ``None`` for what is unknown or does not apply."""
+    """Return all keys, with ``None`` for what is unknown or does not apply.
+
+    Attribute:
+        pragmatic_ddd_event_id: The id of the event or job. For a batch, it is the first one.
+        pragmatic_ddd_event_name: Its name, such as ``shop.order.paid``.
+        pragmatic_ddd_subscriber: The subscriber or saga.
+        pragmatic_ddd_attempt: The number of the attempt, from 1. For the outbox, it counts attempts
+            to send.
+        pragmatic_ddd_correlation_id: The id of the chain of events.
+
+    A value is ``None`` if it does not apply, as a subscriber does not for the outbox, or if it is
+    unknown, as for an unreadable message. Other records lack these attributes, so a text format
+    that uses one needs ``logging.Formatter(..., defaults={...})``.
+    """
     return {
         "pragmatic_ddd_event_id": event_id,
         "pragmatic_ddd_event_name": event_name,

@@ -1,4 +1,19 @@
-"""The checks of ``pragmatic-ddd doctor`` that need an application's code and settings."""
+"""The checks of ``pragmatic-ddd doctor`` that need an application's code and settings.
+
+A check that cannot finish gives a warning, or an error for ``schema`` and ``decoding``. A check is
+skipped if another one has already reported the cause, or if it needs a privilege that the
+application does not need.
+
+Without ``--roles``, ``doctor`` checks all roles, because ``run`` ignores those in the code. A check
+that fails only for a role that the code lacks gives warnings instead of errors, since the worker
+may have its own accounts and settings.
+
+Apart from the check ``subscribers``, the cost grows only with unfinished rows. Each query may take
+``outbox.store-timeout``.
+
+With ``--app``, connecting switches a SQLite file to WAL mode if the application has
+``prepare_sqlite=True``, as the plain constructor does by default.
+"""
 
 import contextlib
 import datetime as dt

@@ -1,4 +1,37 @@
-"""The endpoints ``/healthz``, ``/readyz`` and ``/metrics``."""
+"""The endpoints ``/healthz``, ``/readyz`` and ``/metrics``.
+
+The roles determine the components. A component is not live if its thread has stopped.
+
+Component:
+    relay: It is not ready before its first claim, after a failed round, when a database call
+        exceeds ``outbox.store-timeout``, or in a broker outage. The relay notices the start and the
+        end of an outage only when it has an event to send.
+    destination: It is not ready while the outbox sends elsewhere, and is listed only then.
+    confirmation: It exists with change data capture. It is not ready before its first round, or
+        while Kafka Connect, the connector or the database is down.
+    subscribers, timers: They exist in a durable application, and are not ready while the database
+        is unavailable. Nor is ``subscribers`` ready while all calls of a handler keep failing
+        because it cannot use the database, or keep waiting at the server's connection limit.
+    consumers: It exists with a broker or non-durable subscribers. It is not ready while the broker
+        or an inbox's database is unavailable.
+
+The relay is also not live if it makes no progress, or one send hangs, for ``outbox.stall-timeout``
+(by default, twice the lease). A send includes non-durable, in-process subscribers, so set this
+timeout above their longest duration. The eager publisher is not checked, because the relay sends
+what it leaves.
+
+``subscribers`` is not live while more than ``durable.max-abandoned-handlers`` handlers are still
+running after their timeout or a skip, or if the event loop's thread pool then stays full for a
+minute. It is also not live while a handler blocks the event loop beyond its timeout.
+
+Retries, slow handlers, pauses, dead letters, overdue timers, backlogs, connector lag and a failing
+purge do not affect health, although a component's ``detail`` may mention them.
+
+A lost Kafka connection is not detected. A RocketMQ consumer reports missing topics, unreachable
+brokers and denied access; with the native client, that takes up to 30 s. An event manager without
+``check_health()``, such as the in-process one, is ``not monitored``. When wiring by hand, call that
+method on the relay and the ``ConfirmationLoop``.
+"""
 
 import contextlib
 import json

@@ -1,4 +1,10 @@
-"""The first lines of a process's log: what it is connected to, and what it runs."""
+"""The first lines of a process's log: what it is connected to, and what it runs.
+
+A worker is a process of ``pragmatic-ddd run``, also with ``--once``, or of ``Application.run``. It
+begins by logging its version, process id, database, broker, subscribers and schedules at ``INFO``.
+The addresses have no user, password or options. Beyond the first 20, subscribers and schedules are
+logged at ``DEBUG``.
+"""
 
 import importlib.metadata
 import logging

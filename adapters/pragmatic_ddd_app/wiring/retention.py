@@ -42,10 +42,13 @@ def archive_for(metadata: sa.MetaData, *, is_wanted: bool, has_store: bool) -> s
 class InboxConfig:
     """The ``inbox.*`` settings.
 
+    Only ``Application`` reads them. They apply to subscribers with ``inbox=True``.
+
     Attributes:
         retention: How long inbox rows are kept. The default is forever, because only the user
             knows how late an event can be redelivered.
         namespace: Separates this service's inbox rows from those of other services in the database.
+            It has 1 to 64 ASCII letters, digits, dots, underscores or hyphens.
         existing_rows: Whether a new namespace should ``copy`` or ``ignore`` the rows of its
             subscriber names, if it is unknown which service wrote them.
     """

@@ -19,7 +19,10 @@ _MODULE = "pragmatic_ddd_sqlalchemy.errors"
 
 
 class RefusedByDatabaseError(OutboxStoreError):
-    """The database rejected the statement and would reject it again. Nothing was changed."""
+    """The database rejected the statement and would reject it again. Nothing was changed.
+
+    The statement is invalid, or it violates a limit or a constraint, which may be one of yours.
+    """
 
     __module__ = _MODULE
     retryable: ClassVar[bool] = False
@@ -33,7 +36,11 @@ class InvalidValueError(OutboxStoreError):
 
 
 class SerializationFailureError(ConcurrencyError, OutboxStoreError):
-    """The database rolled back the transaction in favor of a concurrent one. Safe to retry."""
+    """The database rolled back the transaction in favor of a concurrent one. Safe to retry.
+
+    The cause is SQLSTATE 40001, which includes MySQL's deadlocks, or MariaDB's error 1020 under
+    snapshot isolation. Repeat the whole transaction.
+    """
 
     __module__ = _MODULE
 

@@ -84,6 +84,23 @@ def _parse_duration(text: str) -> dt.timedelta:
 def parser_for(kind: object) -> Parser:
     """Return the parser for a type.
 
+    Type:
+        timedelta: Write ``250ms``, ``30s``, ``5min``, ``2h``, ``7d``, ``1w``, ``7 days``, ``1h30m``
+            with the largest unit first, or ISO 8601 such as ``PT5M``. A number without a unit is
+            rejected.
+        int, float: Write ``200`` or ``0.5``, as a string or a number.
+        Decimal: Write a string such as ``0.10``, or an integer.
+        bool: Write ``true``, ``yes``, ``on`` or ``1``, and ``false``, ``no``, ``off`` or ``0``.
+        str, Path: A string is taken unchanged. A native number is rejected.
+        date, datetime: Write ``2026-01-31``, ``2026-01-31T12:00:00Z``, or ``2026-01-31+08:00`` for
+            the start of that day. A datetime needs an offset, also as a native value.
+        Enum: Write a member's value, or its name in any letter case, such as ``dark-blue``.
+        tuple, list, frozenset: Write ``a, b, c``, or an array.
+
+    An optional type has the same format. An empty value leaves an optional setting unset, and is an
+    error for a setting that needs a value. Trailing line breaks are removed from the library's
+    settings. In your own settings, valid strings stay unchanged, even if they are empty.
+
     Raises:
         TypeError: The type is not supported as a setting.
     """

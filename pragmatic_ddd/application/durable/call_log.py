@@ -1,4 +1,25 @@
-"""What the log says about a handler's call. It never includes the fields of an event."""
+"""What the log says about a handler's call. It never includes the fields of an event.
+
+The loggers are in ``pragmatic_ddd.application.durable``:
+
+Logger:
+    call_log: The call has succeeded, or raised a ``RetryLater`` that uses no attempt. The level is
+        ``INFO`` in a worker, and ``DEBUG`` in a host such as a web server.
+    processing: The call has failed. The level is ``WARNING``, but ``ERROR`` for a dead letter, and
+        ``INFO`` for the first conflicts with a concurrent transaction.
+    supervision: An operator has skipped the call, but it cannot be stopped. The level is
+        ``WARNING``.
+
+- No line has an event's fields, but a failure has the aggregate id or job key, and the error's
+  text.
+- The duration includes the commit, but not the wait for a rate limit.
+- A batch is one call, which is named by its first event. If it fails without being split, each
+  aggregate gets a line.
+- An event whose ``condition`` is false has no line.
+- A traceback starts at the first frame of your code, in the log and in the database. If there is
+  none, as for a failed commit, it is complete. The exception itself keeps all frames for middleware
+  and tracing.
+"""
 
 import logging
 import sys

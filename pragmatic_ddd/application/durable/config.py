@@ -28,13 +28,17 @@ _HOUR = dt.timedelta(hours=1)
 class DurableConfig:
     """The ``durable.*`` settings.
 
+    They apply to jobs, sagas and durable subscribers, which are the default of
+    ``Application.service``.
+
     Attributes:
         lease: How long after a crash another process takes over. It is renewed while a handler
             runs, so it does not limit the handler.
         poll_interval: The maximum time between two polls for deliveries and timers that another
-            process has stored.
-        retention: How long finished deliveries are kept, which is the deduplication window.
-            If it is not set, ``bind`` takes the longer of 7 days and ``outbox.retention``.
+            process has stored. A process notices its own at once.
+        retention: How long finished deliveries are kept, which is the deduplication window. If it
+            is not set, the setting is the longer of 7 days and ``outbox.retention``, but at most
+            3650 days.
         shutdown_timeout: How long a shutdown waits for running handlers.
         receive: If false, the subscribers handle what is stored, and leave new events on the
             broker. This drains the tables before a switch back.
@@ -45,7 +49,8 @@ class DurableConfig:
         max_abandoned_handlers: How many abandoned handlers may still be running before the liveness
             check fails.
         served_elsewhere: The names of the groups, subscribers, sagas, jobs, recurring events and
-            scheduled events of other services and workers, which the checks do not report.
+            scheduled events of other services and workers, which the checks do not report. It also
+            takes the names of events that no read model needs.
     """
 
     lease: dt.timedelta = attrs.field(

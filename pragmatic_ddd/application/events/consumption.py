@@ -59,6 +59,8 @@ _MAX_TRACKED_MESSAGES = 1000
 class SubscribersFailedError(PragmaticError):
     """One or more subscribers failed. ``__cause__`` is the first error.
 
+    ``EventConsumption.handle`` raises it in a custom event manager without the consumer engine.
+
     Attributes:
         event_type: The event's stable name.
         event_id: The event's id.

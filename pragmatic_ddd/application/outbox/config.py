@@ -74,10 +74,13 @@ def mode_of(store: object) -> OutboxMode:
 class OutboxRelayConfig:
     """Timing, batching and retry settings, with keys such as ``outbox.poll-interval``.
 
+    They apply to both the relay and the eager publisher. Use the same values in all processes of a
+    service.
+
     Attributes:
-        poll_interval: The maximum time between two relay rounds. Without an eager publisher the
-            first event after a quiet period waits up to this long, so use about 1 s for a
-            standalone relay.
+        poll_interval: The maximum time between two relay rounds. Without an eager publisher, the
+            first event after a quiet period waits up to this long. A separate worker polls more
+            often after an event. Give a standalone relay about 1 s, as ``Application`` does.
         grace: How long the eager publisher owns a row that was claimed on insert. Must exceed
             the event manager's ``longest_call`` by more than 2 s.
         batch_size: The maximum number of messages claimed in one round.
@@ -87,21 +90,25 @@ class OutboxRelayConfig:
             than 2 s.
         send_timeout: How long one send may delay other aggregates. After that it is logged and
             another thread continues with them; the send itself is not cancelled.
-        store_timeout: How long a call to the store may take before its connection is replaced.
-            ``None`` means a quarter of the lease, but at least 2 s.
+        store_timeout: How long a call to the store may take before its connection is replaced. If
+            it is not set, it is a quarter of the lease, but at least 2 s.
         stall_timeout: How long the relay may make no progress, or one send may take, before the
-            relay is not live. ``None`` means twice the lease. Must exceed the event manager's
-            ``longest_call``.
-        backoff_base: The delay after the first failure; it doubles with each further failure.
+            relay is not live. If it is not set, it is twice the lease. Must exceed the event
+            manager's ``longest_call``.
+        backoff_base: The delay after the first failure. It doubles with each further failure, and
+            jitter subtracts up to half.
         backoff_cap: The maximum delay between two attempts.
-        retention: How long SENT and SKIPPED rows are kept.
-        notify: Whether writers wake the relays of other processes. ``Application`` passes it to
-            its store; a relay rejects a store that was created without it. If the setting is
-            absent, ``Application`` notifies on PostgreSQL while its roles are divided.
-        mode: What sends the events. ``Application`` passes it to its store, whose mode counts.
-            Unless it is ``relay``, a relay or an eager publisher rejects a store in another mode.
-        destination: A name for the place to which this process sends, instead of the derived one,
-            such as ``rocketmq:orders``. It distinguishes equal topics on two brokers. Added in 0.8.
+        retention: How long SENT and SKIPPED rows are kept before they are deleted or archived.
+        notify: Whether writers wake other processes with PostgreSQL's LISTEN and NOTIFY. If it is
+            not set, an ``Application`` does so while it runs without the ``write`` or the ``relay``
+            role, or with a selection of subscribers. A store that you create yourself needs
+            ``notify=True``, or the relay rejects it.
+        mode: What sends the events: the relay, or change data capture. ``Application`` passes it to
+            its store, whose mode counts. Unless it is ``relay``, a relay or an eager publisher
+            rejects a store in another mode.
+        destination: A name of up to 300 characters for the place to which this process sends. It
+            distinguishes equal topics on two brokers. If it is not set, a name such as
+            ``rocketmq:orders`` is derived. Added in 0.8.
         previous_destination: Confirms a move of the outbox from the destination with this name.
             Added in 0.8.
     """
