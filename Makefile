@@ -36,7 +36,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-extended test-all test-mysql coverage check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs lock wheel clean
+.PHONY: help setup demo demo-console test test-extended test-all test-mysql coverage check format services services-install services-stop services-status e2e cdc model model-durable model-aggregates overlap once faults soak guards bench bench-peers docs reference lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -70,7 +70,7 @@ test-mysql: $(READY) ## Run the MariaDB tests on MySQL 8.4 (needs micromamba); Q
 coverage: $(TEST_READY) ## Show the lines and branches that `make test` does not reach; TESTS=tests/unit, CORES=1
 	$(QUICK_TESTS) $(TESTS) --cov
 
-check: $(READY) ## Check lint, formatting, types, import rules, the references in tests and installed dependencies
+check: $(READY) ## Check lint, formatting, types, import rules, the references in tests, the generated pages and installed dependencies
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/python -m tests.tooling.references
@@ -78,6 +78,7 @@ check: $(READY) ## Check lint, formatting, types, import rules, the references i
 	PYRIGHT_PYTHON_IGNORE_WARNINGS=1 $(BIN)/pyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/python -m tests.tooling.database_names
+	$(BIN)/python -m docs.generator --check
 	$(BIN)/python -m pip check
 
 format: $(READY) ## Format the code and apply the safe fixes
@@ -145,6 +146,9 @@ bench-peers: $(PEERS_READY) ## Compare the relay, durable subscribers and jobs w
 
 docs: $(READY) ## Build the documentation into build/docs
 	$(BIN)/sphinx-build -W -E --keep-going -b html -d build/docs/.doctrees docs build/docs/html
+
+reference: $(TEST_READY) ## Regenerate the reference of settings, commands, errors, warnings, metrics and checks
+	$(BIN)/python -m docs.generator
 
 lock: $(LOCK_READY) ## Regenerate requirements/*.txt; LOCK=--upgrade upgrades the versions
 	$(COMPILE) pyproject.toml --extra all --group test --group frameworks --group lint \

@@ -19,7 +19,6 @@ from tests.adapters.redis.conftest import client, group, topic
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail
 from tests.support import servers
 from tests.support.databases import EVERY_DATABASE, own_database
-from tests.support.script import ROOT
 from tests.support.tcp_gate import TcpGate
 
 __all__ = ["cli", "client", "group", "module", "pytestmark", "store", "topic"]
@@ -161,9 +160,3 @@ def test_an_unreachable_database_is_one_line(cli):
 )
 def test_an_invalid_option_is_named(cli, store, option):
     cli(f"doctor {option}").assert_error(2, option.split()[0].lstrip("-"))
-
-
-def test_every_check_is_documented():
-    page = (ROOT / "docs/reference/doctor.md").read_text()
-
-    assert [check for check in CHECKS if f"\n| `{check}` |" not in page] == []

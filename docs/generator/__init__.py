@@ -1,0 +1,1 @@
+"""Generates reference pages from the code. Run it with ``make reference``."""
