@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from weakref import WeakSet
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
+from pragmatic_ddd.application.durable.claim_timetable import ClaimTimetable
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE, DurableConfig
 from pragmatic_ddd.application.durable.failure_policy import WAIT_BACKOFF
 from pragmatic_ddd.application.durable.late_calls import LateCalls
@@ -27,7 +28,6 @@ from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.application.permanent_failures import failure_level
-from pragmatic_ddd.application.polling import PollInterval
 from pragmatic_ddd.application.process import busy_pool_threads, call_before_thread_pools_close
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import PragmaticError
@@ -83,24 +83,13 @@ class DeliveryScheduler:
         self._store = processor.store
         self._config = config
         self._buffers = {subscriber.name: ClaimBuffer(subscriber) for subscriber in subscribers}
-        self._dependencies = {
-            subscriber.name: {
-                name for handler in subscriber.handlers.values() for name in handler.depends_on
-            }
-            for subscriber in subscribers
-        }
-        self._with_dependents = {name for names in self._dependencies.values() for name in names}
-        # When each subscriber's next claim is or became due. It is zero while there is a backlog.
-        self._claim_at = dict.fromkeys(self._buffers, 0.0)
+        self._timetable = ClaimTimetable(subscribers, config.poll_interval)
         self._with_backlog: set[str] = set()  # as of each subscriber's last claim
         self._backlog_watchers: dict[str, Callable[[], None]] = {}
-        self._poll_at = 0.0
-        self._poll_interval = PollInterval(config.poll_interval)
         # ``submit`` claims queues in another thread without waking this one. If this thread slept
         # until the next poll, their leases could expire. So it ticks, which sends no statement.
         self._idle_tick = min(_IDLE_TICK_SECONDS, config.lease.total_seconds() / 4)
         self._claiming_on_insert = threading.Lock()
-        self._woken_at: dict[str, float] = {}  # the next round moves these to ``_claim_at``
         self._to_release: list[ClaimedQueue] = []
         self._is_releasing = False
         # Under steady traffic, queues that no known event waits for are released once per tick.
@@ -183,16 +172,14 @@ class DeliveryScheduler:
 
     def poll_sooner_after_events(self) -> None:
         """Poll more often for five seconds after a claim has found deliveries."""
-        self._poll_interval.is_adaptive = True
+        self._timetable.poll_sooner_after_events()
 
     def wake(self, subscribers: Collection[str]) -> None:
         """Claim for these subscribers without waiting for the next poll. Never blocks."""
         self.activity = object()
         if names := self._buffers.keys() & subscribers:
             self._deferrable = WeakSet()  # the new events may be in those queues
-            now = time.monotonic()
-            for name in names:
-                self._woken_at.setdefault(name, now)
+            self._timetable.wake(names, time.monotonic())
             self._wake_up.notify()
 
     def submit(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
@@ -232,7 +219,7 @@ class DeliveryScheduler:
             (buffer := self._buffers.get(name)) is not None
             and buffer.is_in_arrival_order
             and self._may_start_calls(buffer)
-            and self._claim_due_at(name) <= now
+            and self._timetable.due_at(name) <= now
             for name in subscribers
         )
 
@@ -351,7 +338,7 @@ class DeliveryScheduler:
         now = time.monotonic()
         if self._processor.throttled_until(name) > now or not self._may_start_calls(buffer):
             return 0
-        overdue_seconds = now - self._claim_due_at(name)
+        overdue_seconds = now - self._timetable.due_at(name)
         if overdue_seconds < 0:
             return min(buffer.idle_capacity() + buffer.prefetch_capacity(), MAX_BATCH_SIZE)
         if overdue_seconds < _MAX_OVERTAKING_SECONDS:
@@ -378,11 +365,8 @@ class DeliveryScheduler:
         if buffer is None or not self._may_start_calls(buffer):
             return False
         # An earlier event may be waiting for a claim, which would use the idle workers.
-        is_claim_due = self._claim_due_at(subscriber) <= time.monotonic()
+        is_claim_due = self._timetable.due_at(subscriber) <= time.monotonic()
         return not is_claim_due and buffer.idle_capacity() >= count
-
-    def _claim_due_at(self, subscriber: str) -> float:
-        return min(self._woken_at.get(subscriber, math.inf), self._claim_at[subscriber])
 
     def _has_claims(self) -> bool:
         is_empty = all(buffer.is_empty for buffer in self._buffers.values())
@@ -441,7 +425,7 @@ class DeliveryScheduler:
             if not buffer.is_empty:
                 waits.append(_BUSY_TICK_SECONDS)
             if self._demand(buffer):
-                waits.append(self._claim_at[name] - time.monotonic())
+                waits.append(self._timetable.planned_at(name) - time.monotonic())
         return max(min(waits), 0.0)
 
     def _held(self) -> list[ClaimedQueue]:
@@ -470,41 +454,28 @@ class DeliveryScheduler:
             self._to_release = list(self._store.release(queues))
             is_stuck = len(self._to_release) == len(queues)
             self._locked_rounds = self._locked_rounds + 1 if is_stuck else 0
-            names = {queue.subscriber for queue in queues}
-            with_more_work = {
-                queue.subscriber for queue in queues if queue.is_probe or not queue.is_drained
-            }
-            for name, dependencies in self._dependencies.items():
-                if name in with_more_work or not names.isdisjoint(dependencies):
-                    self._claim_at[name] = min(self._claim_at[name], time.monotonic())
+            self._timetable.record_release(queues, time.monotonic())
         self._is_releasing = bool(self._to_release)
 
     def _claim(self) -> None:
-        while self._woken_at:
-            name, woken_at = self._woken_at.popitem()
-            self._claim_at[name] = min(self._claim_at[name], woken_at)
-        for name, claim_at in self._claim_at.items():
-            self._claim_at[name] = max(claim_at, self._processor.throttled_until(name))
-        now = time.monotonic()
-        is_poll_due = self._poll_at <= now
+        self._timetable.plan(self._processor.throttled_until)
+        started_at = time.monotonic()
         requests = [
             # A claim that has failed may have been too large.
             buffer.subscriber.request(
                 max(1, limit >> self._failures), buffer.held() + self._to_release
             )
             for name, buffer in self._buffers.items()
-            if self._claim_at[name] <= now and (limit := self._demand(buffer))
+            if self._timetable.planned_at(name) <= started_at and (limit := self._demand(buffer))
         ]
         claims = self._store.claim(requests) if requests else ()
         now = time.monotonic()
-        if any(claim.queues for claim in claims):
-            self._poll_interval.record_work()
-        if is_poll_due:  # all subscribers poll at the same time, so that one call serves them
-            self._poll_at = now + self._poll_interval.current().total_seconds()
+        has_found_work = any(claim.queues for claim in claims)
+        self._timetable.record_round(started_at, now, has_found_work=has_found_work)
         for request, claim in zip(requests, claims, strict=True):
             name = request.subscriber
             wait = math.inf if claim.next_in is None else claim.next_in.total_seconds()
-            self._claim_at[name] = min(now + wait, self._poll_at) if wait > 0 else 0.0
+            self._timetable.record_claim(name, wait, now)
             self._record_backlog(name, has_more=wait <= 0)
             self.paused[name] = claim.is_paused
             if claim.is_paused:
@@ -560,7 +531,7 @@ class DeliveryScheduler:
                 for queue in (item.queue for item in batch if item.queue.may_continue):
                     queue.result = result
             buffer.put_back(batch)
-            if self._claim_due_at(name) <= time.monotonic() and buffer.demand():
+            if self._timetable.due_at(name) <= time.monotonic() and buffer.demand():
                 self._wake_up.notify()
             batches += 1
             if batches == 1 or is_deferred:
@@ -586,7 +557,7 @@ class DeliveryScheduler:
             self._has_just_released
             and queue in self._deferrable
             and queue.finished == len(queue.deliveries)
-            and queue.subscriber not in self._with_dependents
+            and not self._timetable.has_dependents(queue.subscriber)
             and not self._is_stopping
         )
 
