@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 
+from pragmatic_ddd.application.durable.call_clock import CallClock
 from pragmatic_ddd.application.durable.call_stacks import CallStack
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.errors import ClaimLostError, HandlerTimeoutError
@@ -28,9 +29,6 @@ _logger = logging.getLogger(__name__)
 
 # How long a cancelled task may take to clean up.
 _CANCEL_SECONDS = 2.0
-_TICK_SECONDS = 0.25
-# If a tick is this late, no thread could run: one held the GIL, or the process was suspended.
-_STALL_SECONDS = 1.0
 
 UNDONE_COMMIT = "its commit() was rolled back too, because of allow_commit=True"
 
@@ -41,7 +39,7 @@ class HandlerCall:
     """Connects the stages around a handler with the thread that may end the call. Thread-safe.
 
     Attributes:
-        timeout: The longest time that it may take.
+        clock: Measures its timeout.
         subscriber: The subscriber's name.
         uses_loop: Whether it runs on the event loop, at least in part.
         on_connection_refused: Called each time that it is refused a connection and keeps waiting.
@@ -65,7 +63,8 @@ class HandlerCall:
         uses_loop: bool = False,
         on_connection_refused: Callback = lambda: None,
     ) -> None:
-        self.timeout = timeout
+        self._lock = threading.RLock()
+        self.clock = CallClock(timeout, self._lock)
         self.subscriber = subscriber
         self.uses_loop = uses_loop
         self.on_connection_refused = on_connection_refused
@@ -80,17 +79,10 @@ class HandlerCall:
         self.has_ended = False
         self.executor_probe: threading.Event | None = None
         self.max_wait_before_handler = math.inf
-        self._seconds = math.inf if timeout is None else timeout.total_seconds()
-        self._running_since = time.monotonic()
-        self._deadline = self._running_since + self._seconds
-        self._paused_at: float | None = None
-        self._pauses = 0
-        self._ticked_at = self._running_since
         self._may_repeat = may_repeat
         self._needs_new_turn = False
         self._releases: list[Callback] = []
         self._settled: Future[None] | None = None
-        self._lock = threading.RLock()
 
     @property
     def settled(self) -> Future[None]:
@@ -105,68 +97,25 @@ class HandlerCall:
                     self._settled.set_result(None)
             return self._settled
 
-    def remaining_seconds(self) -> float:
-        """Return the time until the timeout, if the clock runs from now on."""
-        with self._lock:
-            self._skip_stall()
-            return self._deadline - (self._paused_at or time.monotonic())
-
-    def share_of_timeout(self) -> float:
-        """Return how much of its timeout the call has used, where 1 is all. Without one, 0."""
-        if math.isinf(self._seconds):
-            return 0.0
-        return 1 - self.remaining_seconds() / self._seconds
-
-    def tick(self) -> float:
-        """Show that the process is running. Return the seconds until the next tick."""
-        if self._lock.acquire(blocking=False):  # all calls share the ticking thread
-            try:
-                self._skip_stall()
-                self._ticked_at = time.monotonic()
-            finally:
-                self._lock.release()
-        return _TICK_SECONDS
-
-    def stop_clock(self, since: float | None = None) -> None:
-        """Keep the timeout from advancing until ``start_clock``. Such pauses may overlap.
-
-        Args:
-            since: The monotonic time at which the pause began, if that was noticed late.
-        """
-        with self._lock:
-            self._skip_stall()
-            self._pauses += 1
-            if self._pauses == 1:
-                self._paused_at = max(since or time.monotonic(), self._running_since)
-
-    def start_clock(self) -> None:
-        """End a pause."""
-        with self._lock:
-            self._skip_stall()
-            self._pauses -= 1
-            if not self._pauses and self._paused_at is not None:
-                self._running_since = time.monotonic()
-                self._deadline += self._running_since - self._paused_at
-                self._paused_at = None
-
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         """Stop the clock during a wait that is not the handler's fault."""
         with self._lock:
             self.check()
-            self.stop_clock()
+            self.clock.stop()
         paused_at = time.monotonic()
         try:
             yield
         finally:
-            self.start_clock()
+            self.clock.start()
             self._needs_new_turn |= time.monotonic() - paused_at > self.max_wait_before_handler
 
     def check(self) -> None:
         """Raise if the call is interrupted, or has timed out unnoticed on a blocked event loop."""
         if self.interruption is not None:
             raise ClaimLostError(f"this call can no longer use its session: {self.interruption}")
-        if self.timeout is not None and not self.has_ended and self.remaining_seconds() <= 0:
+        can_time_out = self.clock.timeout is not None and not self.has_ended
+        if can_time_out and self.clock.remaining_seconds() <= 0:
             raise self.timeout_error()
 
     def enter_handler(self) -> None:
@@ -215,7 +164,7 @@ class HandlerCall:
     def timeout_error(self) -> HandlerTimeoutError:
         """Return an error whose traceback is the handler's current stack."""
         location, traceback = self.stack.capture()
-        message = f"the handler did not finish within {self._seconds:g} s{location}"
+        message = f"the handler did not finish within {self.clock.timeout_seconds:g} s{location}"
         return HandlerTimeoutError(message).with_traceback(traceback)
 
     def interrupt(self, reason: Exception) -> float:
@@ -242,16 +191,6 @@ class HandlerCall:
             self.has_ended = True
             if self._settled is not None and not self.is_abandoned:
                 self._settled.set_result(None)
-
-    def _skip_stall(self) -> None:
-        """Deduct a stall before any thread can take it for a timeout."""
-        now = time.monotonic()
-        if now - self._ticked_at < _STALL_SECONDS:
-            return
-        if self._paused_at is None:
-            self._deadline += now - self._ticked_at - _TICK_SECONDS
-            self._running_since = now
-        self._ticked_at = now
 
 
 current_call: ContextVar[HandlerCall | None] = ContextVar("handler_call", default=None)

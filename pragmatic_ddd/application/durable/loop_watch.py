@@ -101,10 +101,10 @@ class LoopWatch:
         if probe is None or not self.is_blocked:
             return []
         if (blocking_call := probe.blocking_call) is not None:
-            return [blocking_call] if blocking_call.remaining_seconds() <= 0 else []
+            return [blocking_call] if blocking_call.clock.remaining_seconds() <= 0 else []
         # A task that a handler has created does not show its call, so it may be any of them.
         calls = self._calls()
-        timeouts = [call.timeout.total_seconds() for call in calls if call.timeout is not None]
+        timeouts = [call.clock.timeout_seconds for call in calls if call.clock.timeout is not None]
         return calls if time.monotonic() - probe.sent_at > max(timeouts, default=math.inf) else []
 
     def _calls(self) -> list[HandlerCall]:
@@ -131,7 +131,7 @@ class LoopWatch:
         with self._lock:
             was_blocked = self.is_blocked
             for call in self._probe.stopped_calls if self._probe else ():
-                call.start_clock()
+                call.clock.start()
             self._probe = None
         if was_blocked:
             self._on_resume()
@@ -147,10 +147,10 @@ class LoopWatch:
             for call in calls:
                 if call is probe.blocking_call and call in probe.stopped_calls:
                     probe.stopped_calls.remove(call)
-                    call.start_clock()
+                    call.clock.start()
                 elif call is not probe.blocking_call and call not in probe.stopped_calls:
                     probe.stopped_calls.add(call)
-                    call.stop_clock(since=probe.sent_at if probe.missed_checks == 1 else None)
+                    call.clock.stop(since=probe.sent_at if probe.missed_checks == 1 else None)
         # A test's loop is stopped between its fixtures.
         if probe.missed_checks == _CHECKS_UNTIL_BLOCKED and loop.is_running() and self._is_needed():
             self._log(probe.blocking_call)

@@ -432,7 +432,7 @@ class _Attempt:
     ) -> Outcome:
         if self.has_called:
             self.processor.outages.clear(self.handler)
-            self.handler.batch_limit.record_success(len(batch), call.share_of_timeout())
+            self.handler.batch_limit.record_success(len(batch), call.clock.share_of_timeout())
         # An operator's skip has cancelled an async handler, which has caught the cancellation and
         # returned. Its work may be unfinished, so the delivery must not become DONE.
         if not is_marked and call.interruption is not None:

@@ -108,7 +108,7 @@ class CallSupervisor:
             workers.start(f"handler {subscriber.name}", run)
         except RuntimeError as error:  # not the event's fault, so it must use no attempt
             raise ClaimLostError(f"the handler could not be started: {error}") from error
-        with watchdog().watching(call.tick(), call.tick):
+        with watchdog().watching(call.clock.tick(), call.clock.tick):
             _wait_until_settled(call, workers)
         if call.interruption is not None:
             raise call.interruption
@@ -142,7 +142,7 @@ class CallSupervisor:
 
 def _wait_until_settled(call: HandlerCall, workers: IWorkers) -> None:
     while not call.settled.done():
-        if (seconds := call.remaining_seconds()) > 0:
+        if (seconds := call.clock.remaining_seconds()) > 0:
             workers.wait(call.settled, min(max(seconds, _MIN_WAIT_SECONDS), _MAX_WAIT_SECONDS))
         else:
             workers.wait(call.settled, call.interrupt(call.timeout_error()))

@@ -75,11 +75,11 @@ def test_the_clock_of_a_neighbour_stops(app, database, wake):
         publish(app, "a1")
         eventually(lambda: "blocked" in detail(app))
         (call,) = neighbours
-        readings = {call.remaining_seconds() for _ in range(100)}
+        readings = {call.clock.remaining_seconds() for _ in range(100)}
         wake.set()
         eventually(lambda: states(database) == [("DONE", 0)] * 2)
     assert len(readings) == 1
-    assert call.remaining_seconds() < readings.pop()
+    assert call.clock.remaining_seconds() < readings.pop()
 
 
 @pytest.mark.parametrize("is_in_child_task", [False, True])
@@ -136,10 +136,10 @@ def test_a_stall_of_the_process_does_not_use_up_a_timeout(app, database):
     @app.subscriber("notify", timeout=HOUR)
     def notify(event: Echo):
         call = current_call.get()
-        before = call.remaining_seconds() + time.monotonic()
+        before = call.clock.remaining_seconds() + time.monotonic()
         is_notifying.set()
         has_solved.wait(30)
-        postponed_seconds.append(call.remaining_seconds() + time.monotonic() - before)
+        postponed_seconds.append(call.clock.remaining_seconds() + time.monotonic() - before)
 
     @app.subscriber("solve")
     def solve(event: Step):
@@ -156,16 +156,16 @@ def test_a_stall_of_the_process_does_not_use_up_a_timeout(app, database):
 
 def test_overlapping_pauses_count_once():
     call = HandlerCall(HOUR, may_repeat=True)
-    call.stop_clock(since=time.monotonic() - 100)  # before the call began
+    call.clock.stop(since=time.monotonic() - 100)  # before the call began
     with call.paused():
-        stopped = call.remaining_seconds()
-    assert call.remaining_seconds() == stopped
+        stopped = call.clock.remaining_seconds()
+    assert call.clock.remaining_seconds() == stopped
     assert round(stopped, 6) <= HOUR.total_seconds()  # sums of clock readings are inexact
-    call.start_clock()
-    eventually(lambda: call.remaining_seconds() < stopped)
+    call.clock.start()
+    eventually(lambda: call.clock.remaining_seconds() < stopped)
 
 
 def test_a_stall_before_the_first_tick_is_deducted():
     call = HandlerCall(dt.timedelta(seconds=1), may_repeat=True)
     time.sleep(1.1)  # nothing ticks, as if another thread held the GIL
-    assert call.remaining_seconds() > 0
+    assert call.clock.remaining_seconds() > 0

@@ -232,16 +232,16 @@ def test_a_call_that_has_committed_is_not_retried(app, database, time_out, wake,
 
 def test_the_clock_stops_while_a_call_waits_for_the_library():
     call = HandlerCall(HOUR, may_repeat=True)
-    first_deadline = call._deadline
+    first_deadline = call.clock._deadline
 
     with call.paused():
-        remaining = call.remaining_seconds()
+        remaining = call.clock.remaining_seconds()
         paused_at = time.monotonic()
         eventually(lambda: time.monotonic() > paused_at)
-        assert call.remaining_seconds() == remaining
+        assert call.clock.remaining_seconds() == remaining
 
-    assert call._deadline > first_deadline
-    eventually(lambda: call.remaining_seconds() < remaining)
+    assert call.clock._deadline > first_deadline
+    eventually(lambda: call.clock.remaining_seconds() < remaining)
 
 
 def test_a_call_that_has_ended_before_anything_waited_for_it_cannot_be_abandoned():
@@ -254,7 +254,7 @@ def test_a_call_that_has_ended_before_anything_waited_for_it_cannot_be_abandoned
 
 def test_no_commit_begins_after_the_deadline_even_if_nothing_has_interrupted_the_call():
     call = HandlerCall(MILLISECOND, may_repeat=True)
-    eventually(lambda: call.remaining_seconds() < 0)
+    eventually(lambda: call.clock.remaining_seconds() < 0)
 
     with pytest.raises(HandlerTimeoutError):
         call.begin_commit()
@@ -294,7 +294,7 @@ def test_waiting_for_a_connection_does_not_count_toward_the_timeout(engine):
     readings = []
 
     def read_clock(*_):
-        readings.extend(current_call.get().remaining_seconds() for _ in range(2))
+        readings.extend(current_call.get().clock.remaining_seconds() for _ in range(2))
 
     @app.subscriber("pdf", timeout=HOUR)
     def render(event: Step, session: orm.Session):

@@ -115,7 +115,7 @@ def time_out(monkeypatch):
     monkeypatch.setattr("pragmatic_ddd.application.durable.calls._CANCEL_SECONDS", 0.2)
 
     def shorten(call=None):
-        (call or current_call.get())._deadline = time.monotonic() + 0.1
+        (call or current_call.get()).clock._deadline = time.monotonic() + 0.1
 
     return shorten
 
