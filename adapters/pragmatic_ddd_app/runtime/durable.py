@@ -10,6 +10,7 @@ import attrs
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IStoresMessages
+from pragmatic_ddd.application.durable.health import DeliveryHealth
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.durable.monitor import DeliveryMonitor
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
@@ -126,15 +127,22 @@ class DurableRuntime:
                 is_receiving=is_receiving,
                 wake=self.scheduler.wake,
             )
+        self.health = DeliveryHealth(
+            scheduler=self.scheduler,
+            processor=processor,
+            subscribers=subscribers,
+            max_abandoned_handlers=config.max_abandoned_handlers,
+            slow_after=ConsumerConfig.bind(wiring.settings).slow_handler_threshold,
+        )
         self.monitor = DeliveryMonitor(
             group=group,
             scheduler=self.scheduler,
+            health=self.health,
             store=self.store,
             registrations=self._registrations,
             excluded=excluded,
             retention=config.retention,
             adjust_backlogs=self._adjust_backlogs,
-            slow_after=ConsumerConfig.bind(wiring.settings).slow_handler_threshold,
             metrics=messaging.metrics,
         )
 

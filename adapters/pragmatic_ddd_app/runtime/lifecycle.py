@@ -78,7 +78,7 @@ class Lifecycle:
     def has_unfinished_calls(self) -> bool:
         """Return whether a durable handler of the latest start is still running."""
         durable = None if self.runtime is None else self.runtime.durable
-        return durable is not None and durable.scheduler.has_unfinished_calls
+        return durable is not None and durable.health.has_unfinished_calls
 
     def start(self, roles: object, selection: Selection) -> None:
         with self._lock:

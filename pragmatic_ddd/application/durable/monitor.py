@@ -1,4 +1,4 @@
-"""The background work of durable subscribers: health, heartbeats, metrics and the purge."""
+"""The background work of durable subscribers: heartbeats, stalls, metrics and the purge."""
 
 import datetime as dt
 import logging
@@ -12,6 +12,7 @@ import attrs
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.deferral import deferrable
+from pragmatic_ddd.application.durable.health import DeliveryHealth
 from pragmatic_ddd.application.durable.outcomes import Item
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.health import ComponentHealth
@@ -53,11 +54,11 @@ class DeliveryMonitor:
     Attributes:
         group: The consumer group.
         scheduler: The scheduler to watch.
+        health: The state of that scheduler and its handlers.
         store: The group's deliveries.
         registrations: What this process declares.
         excluded: The subscribers among them that it leaves to other workers.
         retention: How long finished deliveries are kept.
-        slow_after: How long a handler may run before it is reported.
         metrics: Receives the backlogs and the stalled time.
         adjust_backlogs: Allows for the read models that are catching up.
         purge: The purge of the deliveries that have finished before the retention.
@@ -65,11 +66,11 @@ class DeliveryMonitor:
 
     group: str
     scheduler: DeliveryScheduler
+    health: DeliveryHealth
     store: IDeliveryStore
     registrations: Sequence[Registration]
     excluded: Collection[str] = ()
     retention: dt.timedelta
-    slow_after: dt.timedelta
     metrics: IEventMetrics
     adjust_backlogs: Callable[[Sequence[SubscriberBacklog]], Sequence[SubscriberBacklog]] = list
     purge: Purge = attrs.field(init=False)
@@ -107,33 +108,8 @@ class DeliveryMonitor:
         self._runner.shutdown(_SHUTDOWN_TIMEOUT)
 
     def check_health(self) -> ComponentHealth:
-        """Return the state. One bad event must not stop traffic, so only an outage is not ready."""
-        if not self.scheduler.is_alive:
-            return ComponentHealth.not_live("the scheduler has stopped; see the log")
-        if shortage := self.scheduler.thread_shortage():
-            fix = "restart the process, and give the handlers' network calls a timeout"
-            return ComponentHealth.not_live(f"{shortage}: {fix}")
-        blockage = self.scheduler.loop_watch.blockage()
-        if blockage and self.scheduler.loop_watch.overdue_calls():
-            return ComponentHealth.not_live(
-                f"{blockage}, beyond the handler's timeout: restart the process, and see the log "
-                "for the blocking call"
-            )
-        if (since := self.scheduler.waiting_since) is not None:
-            seconds = time.monotonic() - since
-            return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
-        counts = {
-            "paused subscriber(s)": sum(self.scheduler.paused.values()),
-            "subscriber(s) waiting for a rate limit": self.scheduler.throttled_subscribers,
-            "event(s) being retried": sum(backlog.retrying for backlog in self._backlogs),
-            "dead letter(s)": sum(backlog.failed for backlog in self._backlogs),
-            "slow handler(s)": len(self._slow_handlers()),
-            "abandoned handler(s)": self.scheduler.abandoned_handlers,
-        }
-        details = [f"{count} {what}" for what, count in counts.items() if count]
-        if blockage:
-            details.append(blockage)
-        return ComponentHealth.ready("; ".join(["running", *details]))
+        """Return the state, with the backlogs that were last measured."""
+        return self.health.check(self._backlogs)
 
     def _report_error(self, error: BaseException) -> dt.timedelta:
         outage_level = logging.DEBUG if self.scheduler.failing_since else logging.WARNING
@@ -177,8 +153,8 @@ class DeliveryMonitor:
 
     def _report_stalls(self) -> dt.timedelta:
         now = time.monotonic()
-        slow = self._slow_handlers()
-        waiting = self.scheduler.waiting_for_loop()  # the blocked loop has its own warning
+        slow = self.health.slow_handlers()
+        waiting = self.health.waiting_for_loop()  # the blocked loop has its own warning
         for item in slow - self._slow:
             if item.queue.subscriber in waiting:
                 continue
@@ -187,11 +163,11 @@ class DeliveryMonitor:
                 "expected, raise consumer.slow-handler-threshold",
                 item.queue.subscriber,
                 item.delivery.message.message_id,
-                self.slow_after.total_seconds(),
+                self.health.slow_after.total_seconds(),
                 extra=delivery_fields(item.delivery, item.queue.subscriber),
             )
         stalls = {
-            StallReason.DATABASE: self.scheduler.waiting_since,
+            StallReason.DATABASE: self.health.waiting_since,
             StallReason.SLOW_HANDLER: slow,
         }
         for reason, stall in stalls.items():
@@ -199,7 +175,3 @@ class DeliveryMonitor:
         self._checked_at = now
         self._slow = slow
         return _STALL_INTERVAL
-
-    def _slow_handlers(self) -> set[Item]:
-        threshold = time.monotonic() - self.slow_after.total_seconds()
-        return {item for item, since in self.scheduler.running().items() if since <= threshold}

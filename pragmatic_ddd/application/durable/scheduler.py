@@ -28,7 +28,7 @@ from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.application.permanent_failures import failure_level
-from pragmatic_ddd.application.process import busy_pool_threads, call_before_thread_pools_close
+from pragmatic_ddd.application.process import call_before_thread_pools_close
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -81,7 +81,6 @@ class DeliveryScheduler:
         self.wake_other_workers: Callable[[Collection[str]], None] | None = None
         self._processor = processor
         self._store = processor.store
-        self._config = config
         self._buffers = {subscriber.name: ClaimBuffer(subscriber) for subscriber in subscribers}
         self._timetable = ClaimTimetable(subscribers, config.poll_interval)
         self._with_backlog: set[str] = set()  # as of each subscriber's last claim
@@ -116,43 +115,6 @@ class DeliveryScheduler:
     def has_subscribers(self) -> bool:
         """Whether this process runs any subscriber."""
         return bool(self._buffers)
-
-    @property
-    def waiting_since(self) -> float | None:
-        """The monotonic time since which it or a handler has been unable to use the database."""
-        return self.failing_since or self._processor.outages.failing_since()
-
-    @property
-    def abandoned_handlers(self) -> int:
-        """The number of abandoned handlers that have not returned yet."""
-        return self._processor.supervisor.abandoned_count
-
-    @property
-    def has_unfinished_calls(self) -> bool:
-        """Whether a handler may be running, even if it was cancelled or abandoned."""
-        if self.running() or self.late_calls.exist or self.abandoned_handlers:
-            return True
-        return self._processor.supervisor.has_cancelled_task and bool(busy_pool_threads())
-
-    @property
-    def throttled_subscribers(self) -> int:
-        """The number of subscribers that claim nothing until their next turn."""
-        now = time.monotonic()
-        return sum(self._processor.throttled_until(name) > now for name in self._buffers)
-
-    def thread_shortage(self) -> str | None:
-        """Return why only a restart can free enough threads, if that is so."""
-        if self.abandoned_handlers > self._config.max_abandoned_handlers:
-            return f"{self.abandoned_handlers} abandoned handlers are still running"
-        if self._processor.supervisor.is_executor_stuck:
-            return "asyncio.to_thread has had no free thread since a handler was cancelled"
-        return None
-
-    def waiting_for_loop(self) -> set[str]:
-        """Return the names of the subscribers whose event loop is blocked."""
-        if not self.loop_watch.is_blocked:
-            return set()
-        return {name for name, buffer in self._buffers.items() if buffer.subscriber.uses_loop}
 
     def has_backlog(self) -> bool:
         """Return whether a new event would wait behind due deliveries, for every subscriber."""
