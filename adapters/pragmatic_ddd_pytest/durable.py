@@ -309,10 +309,10 @@ class DurableDeliveries:
             workers=ThreadWorkers(),  # none is started, and blocking calls stay in this thread
         )
 
-    def _call(self, handler: DurableHandler, events: Events, deliveries: Deliveries) -> bool:
+    def _call(self, handler: DurableHandler, events: Events, deliveries: Deliveries) -> None:
         """Note the error of a batch, which the processor drops if both halves succeed."""
         try:
-            return handler.call(events, deliveries)
+            handler.call(events, deliveries)
         except BaseException as error:
             if len(deliveries) > 1:
                 self._batch_errors.append(as_failure(error))

@@ -55,7 +55,7 @@ class DeliveryTransaction:
         """Use no attempt for a deadlock or a serialization failure, which concurrency causes."""
         for number in range(1, _MAX_CONFLICTS + 1):
             try:
-                self._run_once(events, deliveries, handle)
+                self._in_new_transaction(events, deliveries, handle)
             except Exception as error:
                 if not any(map(is_aborted_by_peer, (error, error.__cause__))):
                     raise
@@ -68,7 +68,7 @@ class DeliveryTransaction:
             else:
                 return
 
-    def _run_once(
+    def _in_new_transaction(
         self, events: Events, deliveries: Deliveries, handle: Callable[[Events, Work], object]
     ) -> None:
         new_events = events
@@ -78,7 +78,7 @@ class DeliveryTransaction:
             self.complete(connection, deliveries)
             new_events = [event for event in events if self._is_new(connection, event)]
             if (call := current_call.get()) is not None:
-                call.open_marks = self._open_marks(deliveries, new_events)
+                call.transaction.note_marks(self._open_marks(deliveries, new_events))
 
         def handle_new_events(work: Work) -> None:
             if new_events:

@@ -124,6 +124,7 @@ class DurableHandlers:
             call = functools.partial(self.ownership.watch, subscription.name, call)
         return DurableHandler(
             call=call,
+            marks_deliveries=stages.delivery_transaction is not None,
             condition=self.context.condition(subscription),
             retry=subscription.options.retry or Retry(),
             depends_on=tuple(subscription.depends_on),

@@ -71,16 +71,16 @@ class TableOwnership:
     def watch(
         self,
         subscriber: str,
-        call: Callable[[Events, Deliveries], bool],
+        call: Callable[[Events, Deliveries], None],
         events: Events,
         deliveries: Deliveries,
-    ) -> bool:
+    ) -> None:
         """Call a subscriber's handler; see ``DurableHandler.call``."""
         if subscriber in self._owners.values():
             self._check_origins(subscriber, deliveries)
         token = _running.set((self, subscriber))
         try:
-            return call(events, deliveries)
+            call(events, deliveries)
         finally:
             _running.reset(token)
 

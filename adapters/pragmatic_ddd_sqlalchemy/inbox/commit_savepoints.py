@@ -33,7 +33,7 @@ def refuse_commit(problem: str) -> UnitOfWorkError:
     """Return the error for a handler's commit, and keep its delivery from being retried."""
     error = UnitOfWorkError(f"{problem}. {ALLOW_COMMIT_ADVICE}")
     if (call := current_call.get()) is not None:
-        call.commit_refusal = error
+        call.transaction.note_refused_commit(error)
     return error
 
 

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.durable.calls import UNDONE_COMMIT, current_call
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.durable.config import RetryLater
+from pragmatic_ddd.application.durable.transaction_record import UNDONE_COMMIT
 from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
 
 _misuse = MisuseLog(__name__)
@@ -31,7 +32,7 @@ class CommitWarnings:
         """Watch the rest of a handler's call."""
         call = current_call.get()
         if call is not None:
-            call.has_savepoint_commit = True
+            call.transaction.note_savepoint_commit()
         try:
             # From another thread, because a handler that waits for its own lock never returns.
             with watchdog().watching(_SLOW_SECONDS, self._warn_of_slow_handler):

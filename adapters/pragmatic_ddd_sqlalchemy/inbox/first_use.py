@@ -54,7 +54,7 @@ def on_first_use(
         call = current_call.get()
         for refusal in refusals:
             if call is not None and refusal in (error, error.__cause__, error.__context__):
-                call.commit_refusal = refusal
+                call.transaction.note_refused_commit(refusal)
         if not isinstance(first_use.failure, Exception):
             raise
     finally:

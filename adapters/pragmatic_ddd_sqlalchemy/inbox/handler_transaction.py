@@ -179,7 +179,7 @@ class HandlerTransactions(Generic[WorkT]):
             watch = TransactionWatch(self._connections)
             try:
                 with watch:
-                    return self._once(watch, mark, handler, key)
+                    return self._mark_handle_and_commit(watch, mark, handler, key)
             except Exception as error:
                 cause = error.__cause__ or error
                 if watch.step is Step.MARK and is_conflict(cause) and attempt < _MAX_ATTEMPTS:
@@ -190,7 +190,7 @@ class HandlerTransactions(Generic[WorkT]):
                 else:
                     raise
 
-    def _once(
+    def _mark_handle_and_commit(
         self,
         watch: TransactionWatch,
         mark: Callable[[sa.Connection], ReasonT | None],
@@ -428,7 +428,8 @@ class _Guard:
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         if self._has_committed_unconnected and self.call and isinstance(error, UnitOfWorkError):
-            self.call.commit_refusal = error  # ``on_first_use`` refuses such a commit afterwards
+            # ``on_first_use`` refuses such a commit afterwards.
+            self.call.transaction.note_refused_commit(error)
         self._until_exit.close()
         self.session.info.pop(_GUARD, None)
         connection, self._connection = self._connection, None
@@ -528,7 +529,7 @@ class _Guard:
         if self.call is None or self.session.in_nested_transaction():
             return
         if self.is_open:
-            self.call.note_commit()  # in a test's transaction, ``check`` sees no COMMIT
+            self.call.transaction.note_commit()  # in a test's transaction, ``check`` sees no COMMIT
         elif self.watch.step is Step.HANDLER:
             self._has_committed_unconnected = True
 

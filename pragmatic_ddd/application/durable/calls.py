@@ -15,22 +15,20 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextvars import ContextVar
 
 from pragmatic_ddd.application.durable.call_clock import CallClock
 from pragmatic_ddd.application.durable.call_stacks import CallStack
 from pragmatic_ddd.application.durable.config import RetryLater
+from pragmatic_ddd.application.durable.transaction_record import TransactionRecord
 from pragmatic_ddd.errors import ClaimLostError, HandlerTimeoutError
-from pragmatic_ddd.ports.deliveries import OpenMark
 
 _logger = logging.getLogger(__name__)
 
 # How long a cancelled task may take to clean up.
 _CANCEL_SECONDS = 2.0
-
-UNDONE_COMMIT = "its commit() was rolled back too, because of allow_commit=True"
 
 Callback = Callable[[], object]
 
@@ -47,9 +45,7 @@ class HandlerCall:
         stack: Finds out where the handler is.
         interruption: Why the call was interrupted, if it was.
         is_committing: Whether its COMMIT may have been sent.
-        open_marks: The DONE marks that it has written, until their COMMIT may have been sent.
-        has_savepoint_commit: Whether a failure now would undo a ``commit()`` of the handler.
-        commit_refusal: The error for a commit that the handler has tried, even if it was caught.
+        transaction: What its transaction has done so far.
         executor_probe: After a cancellation, it is set once the event loop has a free thread.
         max_wait_before_handler: A longer pause, in seconds, forfeits its turn in a rate limit.
     """
@@ -72,9 +68,7 @@ class HandlerCall:
         self.stack = CallStack()
         self.interruption: Exception | None = None
         self.is_committing = False
-        self.open_marks: Sequence[OpenMark] = ()
-        self.has_savepoint_commit = False
-        self.commit_refusal: Exception | None = None
+        self.transaction = TransactionRecord()
         self.is_abandoned = False
         self.has_ended = False
         self.executor_probe: threading.Event | None = None
@@ -131,12 +125,7 @@ class HandlerCall:
         with self._lock:
             self.check()
             self.is_committing = True
-            self.note_commit()
-
-    def note_commit(self) -> None:
-        """Note that the library may have committed, so that a later failure undoes nothing."""
-        self.open_marks = ()
-        self.has_savepoint_commit = False
+            self.transaction.note_commit()
 
     def add_task(self, task: object, cancel: Callback) -> None:
         """Until ``remove_task``, an interruption calls ``cancel``, which must not block."""
@@ -148,6 +137,11 @@ class HandlerCall:
         """Undo ``add_task``, if that has succeeded."""
         with self._lock:
             self.tasks.pop(task, None)
+
+    def start_executor_probe(self) -> Callback:
+        """Return the function to submit to the loop's executor after cancelling a task."""
+        self.executor_probe = threading.Event()
+        return self.executor_probe.set
 
     @contextlib.contextmanager
     def on_abandon(self, release: Callback) -> Iterator[None]:

@@ -1,13 +1,13 @@
 """One attempt at claimed deliveries. ``_Attempt.run`` lists its steps.
 
-Each step returns an ``Outcome``. ``failure_policy`` has the table of failures, and ``isolation``
-explains how the events that were running during a crash are called.
+A call ends with a ``CallResult``, which ``_Attempt._outcome_of`` turns into an ``Outcome``.
+``failure_policy`` has the table of failures, and ``isolation`` explains how the events that were
+running during a crash are called.
 """
 
 import asyncio
 import concurrent.futures
 import contextlib
-import contextvars
 import datetime as dt
 import functools
 import logging
@@ -15,12 +15,22 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
+from typing import TypeAlias, assert_never
 
 import attrs
 
 from pragmatic_ddd.application.durable import call_log
-from pragmatic_ddd.application.durable.calls import UNDONE_COMMIT, Callback, HandlerCall
+from pragmatic_ddd.application.durable.call_results import (
+    CallResult,
+    Committed,
+    EarlyCommit,
+    Failed,
+    Returned,
+    Skipped,
+    Throttled,
+    is_interrupted,
+)
+from pragmatic_ddd.application.durable.calls import Callback, HandlerCall
 from pragmatic_ddd.application.durable.completions import SharedCompletions
 from pragmatic_ddd.application.durable.config import Retry, RetryLater, is_postponement
 from pragmatic_ddd.application.durable.failure_policy import (
@@ -42,6 +52,7 @@ from pragmatic_ddd.application.durable.outcomes import (
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import CallSupervisor, WorkerReplaced
 from pragmatic_ddd.application.durable.throttle import Throttle
+from pragmatic_ddd.application.durable.transaction_record import UNDONE_COMMIT
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.decoding_errors import is_invalid_event, outage_behind
 from pragmatic_ddd.application.events.handler_errors import (
@@ -79,17 +90,13 @@ from pragmatic_ddd.ports.serialization import IEventSerializer
 
 _logger = logging.getLogger(__name__)
 
-_Events: TypeAlias = dict[Item, DomainEvent]
+DecodedBatch: TypeAlias = dict[Item, DomainEvent]
 
 # An operator can skip the events of an older claim, which is not expected to start further calls.
 _RECHECK_SECONDS = 0.25
 # With an inbox, calls that have their turns could pile up in the wait for a connection.
 _MAX_TURN_DELAY_SECONDS = 0.1
 _MAX_LOST_TURNS = 3  # so that a busy pool cannot stall an event
-
-_running: "contextvars.ContextVar[DeliveryProcessor | None]" = contextvars.ContextVar(
-    "durable_processor", default=None
-)
 
 
 class _NoTurnError(Exception):
@@ -143,11 +150,6 @@ class DeliveryProcessor:
     def _new_isolation(self) -> Isolation:
         return Isolation(self.supervisor)
 
-    @property
-    def is_in_handler(self) -> bool:
-        """Whether the caller is one of this processor's handlers."""
-        return _running.get() is self
-
     def throttled_until(self, subscriber: str) -> float:
         """Return the monotonic time before which a subscriber's rate limit allows no call."""
         throttle = self._throttles.get(subscriber)
@@ -170,7 +172,19 @@ class DeliveryProcessor:
         if throttle is not None:
             batch = batch[: throttle.split_size]
         policy = FailurePolicy(handler.retry, self.delay, self.wait_ended)
-        attempt = _Attempt(self, subscriber, handler, policy, throttle, replace_worker)
+        caller = HandlerCaller(
+            subscriber=subscriber,
+            handler=handler,
+            policy=policy,
+            throttle=throttle,
+            supervisor=self.supervisor,
+            store=self.store,
+            metrics=self.metrics,
+            outages=self.outages,
+            replace_worker=replace_worker,
+            release_frames=self.release_frames,
+        )
+        attempt = _Attempt(self, subscriber, handler, policy, throttle, caller)
         if is_poison(first.delivery):
             attempt.reject_poison(first)
         elif first.delivery.is_suspect:
@@ -181,7 +195,7 @@ class DeliveryProcessor:
             attempt.run(batch)
         if attempt.is_throttled:
             return True
-        if first.queue.is_probe and not attempt.has_called and attempt.pause is None:
+        if first.queue.is_probe and not caller.has_called and attempt.pause is None:
             attempt.pause = retrying(dt.timedelta())  # probe with the next event
         if attempt.pause is not None or first.queue.is_probe:
             self._set_probe(subscriber, attempt.pause, was_paused=first.queue.is_probe)
@@ -196,6 +210,11 @@ class DeliveryProcessor:
                 name, Throttle(subscriber.limiter, subscriber.workers, report)
             )
         return self._throttles.get(name)
+
+    def release_frames(self, error: BaseException) -> None:
+        """Free the handler's variables once an error's traceback is no longer needed."""
+        if not self.keeps_tracebacks:
+            release_frames(error)
 
     def _set_probe(
         self, subscriber: DurableSubscriber, pause: DeliveryResult | None, *, was_paused: bool
@@ -224,9 +243,7 @@ class _Attempt:
     Attributes:
         pause: The next probe, once an error has paused the subscriber.
         is_throttled: Whether the rate limit allows no more calls.
-        has_called: Whether the latest call has reached the handler.
-        called_at: When it began, after any wait for the rate limit.
-        saga_key: The saga instance for which it has failed.
+        saga_key: The saga instance for which the latest call has failed.
     """
 
     processor: DeliveryProcessor
@@ -234,12 +251,10 @@ class _Attempt:
     handler: DurableHandler
     policy: FailurePolicy
     throttle: Throttle | None
-    replace_worker: Callback
+    caller: "HandlerCaller"
     pause: DeliveryResult | None = None
     is_throttled: bool = False
     began_at: float = attrs.Factory(time.monotonic)
-    has_called: bool = False
-    called_at: float = 0.0
     saga_key: str | None = None
 
     def run(self, batch: Sequence[Item]) -> None:
@@ -251,25 +266,24 @@ class _Attempt:
             return
 
         started_at = time.monotonic()
-        self.called_at = started_at
-        call = self._new_call()
         state = _state_of(list(events))
         earlier_ends = count_as_interrupted(events)
-        result = self._supervise(call, events, state)
+        result = self.caller.call(events, state)
+        if isinstance(result, Failed):
+            self._note_saga_key(events)
 
-        was_interrupted = self._was_interrupted(call, result)
-        if isinstance(result, Exception):
-            outcome = self._after_error(call, events, result)
-        else:
-            outcome = self._after_return(call, list(events), is_marked=result)
-        if not was_interrupted:
+        outcome = self._outcome_of(result, list(events))
+        if not is_interrupted(result):
             outcome = attrs.evolve(outcome, previous_interrupted_ends=earlier_ends)
         self._apply(outcome)
 
-        if isinstance(result, Exception):
-            self._track_outage(call, result, outcome, started_at)
-            self._release_frames(result)
-        elif self.has_called and next(iter(events)) in (*outcome.finished, *outcome.unmarked):
+        if isinstance(result, Failed):
+            self._track_outage(result.error, outcome, started_at)
+            self.processor.release_frames(result.error)
+        elif self.caller.has_called and next(iter(events)) in (
+            *outcome.finished,
+            *outcome.unmarked,
+        ):
             self._log_call(list(events), "succeeded")
         if outcome.to_split:
             self._run_halves(outcome.to_split)
@@ -315,9 +329,9 @@ class _Attempt:
         """Dead-letter an event that has crashed the process in every isolated call."""
         self._apply(Outcome(failures=[self._failure(item, RuntimeError(_CRASHES), DEAD_LETTER)]))
 
-    def _decode(self, batch: Sequence[Item]) -> tuple[_Events, Outcome]:
+    def _decode(self, batch: Sequence[Item]) -> tuple[DecodedBatch, Outcome]:
         """Return the events of each queue up to its first failure, and those failures."""
-        events: _Events = {}
+        events: DecodedBatch = {}
         failures: list[Failure] = []
         pause = self.pause
         next_index: dict[ClaimedQueue, int] = {}
@@ -350,104 +364,43 @@ class _Attempt:
         if is_invalid_event(error):
             return Outcome(failures=[self._failure(item, error, DEAD_LETTER)])
         # A custom serializer may need another service, as a handler does.
-        return self._classify([item], outage_behind(error) or error, None)
+        return self._follow_policy([item], outage_behind(error) or error, None)
 
-    def _new_call(self) -> HandlerCall:
-        return HandlerCall(
-            self.handler.timeout,
-            may_repeat=self.throttle is None,
-            subscriber=self.subscriber.name,
-            uses_loop=self.handler.uses_loop,
-            on_connection_refused=functools.partial(
-                self.processor.outages.record_refusal, self.handler
-            ),
-        )
+    def _note_saga_key(self, events: DecodedBatch) -> None:
+        if self.handler.saga_key is not None:
+            with contextlib.suppress(Exception):  # the call has then failed with the same error
+                self.saga_key = str(self.handler.saga_key(next(iter(events.values()))))
 
-    def _supervise(
-        self, call: HandlerCall, events: _Events, state: DeliveryState
-    ) -> bool | Exception:
-        """Return the call's error, or else whether its transaction has marked the deliveries."""
-        supervisor = self.processor.supervisor
-        function = functools.partial(self._call, call, events, state)
-        queues = {item.queue for item in events}
-        try:
-            # A suspect's worker holds a lock, so it must not be abandoned with its handler.
-            if self.handler.timeout or next(iter(events)).delivery.is_suspect:
-                return supervisor.run_in_separate_worker(call, function, queues, self.subscriber)
-            return supervisor.run_in_worker(call, function, queues, self.replace_worker)
-        except WorkerReplaced as replaced:
-            self._release_frames(replaced)
-            raise
-        except BaseException as raised:
-            if is_from_signal(raised):
-                raise
-            return as_failure(raised)
+    def _outcome_of(self, result: CallResult, batch: Sequence[Item]) -> Outcome:  # noqa: PLR0911  # one for each case
+        """Decide what a call's result means for its deliveries."""
+        match result:
+            case Committed():
+                return Outcome(finished=batch)
+            case Returned():
+                return self._mark_done(batch)
+            case Throttled():
+                return Outcome(is_throttled=True)
+            case Skipped():
+                return Outcome()
+            case Failed(early_commit=EarlyCommit.YES):
+                return self._reject_early_commit(batch, result)
+            case Failed() if len(batch) == 1 and (refusal := result.transaction.commit_refusal):
+                return Outcome(failures=[self._failure(batch[0], refusal, DEAD_LETTER, result)])
+            case Failed(early_commit=EarlyCommit.UNKNOWN) if len(batch) > 1:
+                # Not split, because the halves' results would not have this call's marks.
+                return self._retry_uncounted(batch, result.error, result)
+            case Failed():
+                return self._follow_policy(batch, result.error, result)
+            case _:
+                assert_never(result)
 
-    def _call(self, call: HandlerCall, events: _Events, state: DeliveryState) -> bool:
-        """Check the condition, wait for the rate limit, and call the handler."""
-        deliveries = [item.delivery for item in events]
-        wanted = list(events.values())
-        _running.set(self.processor)
-        current_delivery.set(state)
-        first = deliveries[0]
-        # An earlier attempt may have moved a watermark without marking its delivery.
-        new_message_id.set(None if first.failures or first.takeovers else first.message.message_id)
-        if (condition := self.handler.condition) is not None:
-            wanted = self.subscriber.workers.blocking(
-                lambda: [
-                    event for event in events.values() if is_true("condition", condition(event))
-                ]
-            )
-        if wanted and self.throttle is not None:
-            with call.paused():
-                has_turn = self.throttle.wait_for_turn()
-            if not has_turn or not all(item.queue.may_continue for item in events):
-                raise _NoTurnError
-            self.called_at = time.monotonic()
-            self.throttle.split_size = None
-            if deliveries[0].failures - deliveries[0].attempts < _MAX_LOST_TURNS:
-                call.max_wait_before_handler = _MAX_TURN_DELAY_SECONDS
-        call.check()
-        self.has_called = bool(wanted)
-        is_marked = bool(wanted) and self.handler.call(wanted, deliveries)
-        if is_marked or call.interruption is None:
-            for event in wanted:
-                self.processor.metrics.consumed(event.event_type, self.subscriber.name)
-        return bool(is_marked)
-
-    def _was_interrupted(self, call: HandlerCall, result: bool | Exception) -> bool:  # noqa: FBT001
-        """Return whether a call has neither succeeded nor failed by itself.
-
-        A timeout is the call's own failure, unless the shutdown has stopped waiting.
-        """
-        if isinstance(result, _NoTurnError):
-            return False
-        if not isinstance(result, Exception):
-            return not result and call.interruption is not None
-        is_skipped = isinstance(call.interruption, ClaimLostError)
-        return is_skipped or _is_cancellation(result) or self.policy.is_outage_or_shutdown(result)
-
-    def _after_return(
-        self, call: HandlerCall, batch: Sequence[Item], *, is_marked: bool
-    ) -> Outcome:
-        if self.has_called:
-            self.processor.outages.clear(self.handler)
-            self.handler.batch_limit.record_success(len(batch), call.clock.share_of_timeout())
-        # An operator's skip has cancelled an async handler, which has caught the cancellation and
-        # returned. Its work may be unfinished, so the delivery must not become DONE.
-        if not is_marked and call.interruption is not None:
-            return Outcome()
-        return self._finish(batch, is_marked=is_marked)
-
-    def _finish(self, batch: Sequence[Item], *, is_marked: bool) -> Outcome:
+    def _mark_done(self, batch: Sequence[Item]) -> Outcome:
         """Mark deliveries before their successors start, so that a crash cannot reorder them."""
-        if is_marked:
-            return Outcome(finished=batch)
         deliveries = [item.delivery for item in batch]
         try:
             self.processor.completions.complete(deliveries, self.subscriber.workers)
         except ClaimLostError as error:
-            return self._finish_late(batch, error)
+            return self._mark_done_late(batch, error)
         except OutboxStoreError as error:
             _logger.log(
                 failure_level(error),
@@ -459,7 +412,7 @@ class _Attempt:
             return Outcome(unmarked=batch)
         return Outcome(finished=batch)
 
-    def _finish_late(self, batch: Sequence[Item], error: ClaimLostError) -> Outcome:
+    def _mark_done_late(self, batch: Sequence[Item], error: ClaimLostError) -> Outcome:
         """Keep the success of a call whose claim was taken over, where that can reorder nothing.
 
         A handler that holds the GIL for longer than the lease stalls its renewal, so another
@@ -488,81 +441,29 @@ class _Attempt:
                 failures[item.queue] = self._uncounted_failure(item, error)
         return Outcome(finished=finished, failures=list(failures.values()))
 
-    def _after_error(self, call: HandlerCall, events: _Events, error: Exception) -> Outcome:
-        """Classify a failed call, by its error and by what it did with its session."""
-        if isinstance(error, _NoTurnError):
-            return Outcome(is_throttled=True)
-        if isinstance(call.interruption, ClaimLostError):  # the operator's skip stores the result
-            return Outcome()
-        batch = list(events)
-        if isinstance(error, HandlerTimeoutError):
-            error = self._after_timeout(call, len(batch), error)
-        if self.handler.saga_key is not None:
-            with contextlib.suppress(Exception):  # the call has then failed with the same error
-                self.saga_key = str(self.handler.saga_key(events[batch[0]]))
-        is_committed_early = self._is_committed_early(call, error)
-        if is_committed_early:
-            early = UnitOfWorkError(describe_early_commit(error_line(error)))
-            early.__cause__ = error
-            result = attrs.evolve(DEAD_LETTER, is_committed_early=True)
-            return Outcome(failures=[self._failure(item, early, result, call) for item in batch])
-        if call.commit_refusal is not None and len(batch) == 1:
-            refusal = self._failure(batch[0], call.commit_refusal, DEAD_LETTER, call)
-            return Outcome(failures=[refusal])
-        if is_committed_early is None and len(batch) > 1:
-            # Not split, because the halves' results would not have this call's marks.
-            firsts = first_of_each_queue(batch)
-            return Outcome(failures=[self._uncounted_failure(item, error, call) for item in firsts])
-        return self._classify(batch, error, call)
+    def _reject_early_commit(self, batch: Sequence[Item], call: Failed) -> Outcome:
+        error = UnitOfWorkError(describe_early_commit(error_line(call.error)))
+        error.__cause__ = call.error
+        result = attrs.evolve(DEAD_LETTER, is_committed_early=True)
+        return Outcome(failures=[self._failure(item, error, result, call) for item in batch])
 
-    def _after_timeout(self, call: HandlerCall, size: int, error: Exception) -> Exception:
-        """Make later batches smaller, and return the error by which the call is classified."""
-        report_timeout(self.processor.metrics, self.subscriber.name)
-        if size == 1:
-            return error
-        self.handler.batch_limit.record_timeout(size)
-        _logger.warning(
-            "subscriber %r: a batch of %d events has timed out, so this process reduces the batch "
-            "size to %d for a while. If that recurs, lower batch_size or raise timeout",
-            self.subscriber.name,
-            size,
-            self.handler.batch_limit.size,
-        )
-        # The timeout came while COMMIT was on its way, so the server may still apply it. Halves
-        # that started now would repeat those events. The next claim shows whether they are DONE.
-        if call.is_committing:
-            return ClaimLostError(f"the batch may have been committed: {error}")
-        return error
+    def _retry_uncounted(
+        self, batch: Sequence[Item], error: Exception, call: Failed | None
+    ) -> Outcome:
+        firsts = first_of_each_queue(batch)
+        return Outcome(failures=[self._uncounted_failure(item, error, call) for item in firsts])
 
-    def _is_committed_early(self, call: HandlerCall, error: Exception) -> bool | None:
-        """Return whether a failed call's marks are stored, or ``None`` to let the release check."""
-        if not call.open_marks:
-            return False
-        if isinstance(error, InboxUnavailableError) or self.processor.wait_ended.is_set():
-            return None
-        marked = [mark.delivery for mark in call.open_marks]
-        check = functools.partial(self.processor.store.is_any_done, marked)
-        try:
-            return self.subscriber.workers.blocking(check)
-        except OutboxStoreError as store_error:
-            level = failure_level(store_error, otherwise=logging.DEBUG)
-            _logger.log(level, "cannot check for an early commit: %s", store_error)
-            return None
-
-    def _classify(
-        self, batch: Sequence[Item], error: Exception, call: HandlerCall | None
+    def _follow_policy(
+        self, batch: Sequence[Item], error: Exception, call: Failed | None
     ) -> Outcome:
         """Apply the table in ``failure_policy``."""
-        firsts = first_of_each_queue(batch)
         if not isinstance(error, RetryLater):
             if self.policy.is_outage_or_shutdown(error):
-                return Outcome(
-                    failures=[self._uncounted_failure(item, error, call) for item in firsts]
-                )
+                return self._retry_uncounted(batch, error, call)
             if self.handler.retry.pauses(error):
                 failures = [
                     self._failure(item, error, self.policy.during_pause(item.delivery), call)
-                    for item in firsts
+                    for item in first_of_each_queue(batch)
                 ]
                 return Outcome(failures=failures, pause=self.policy.pause(error))
         if len(batch) > 1:
@@ -572,33 +473,33 @@ class _Attempt:
         return Outcome(failures=[self._failure(batch[0], error, result, call)])
 
     def _uncounted_failure(
-        self, item: Item, error: Exception, call: HandlerCall | None = None
+        self, item: Item, error: Exception, call: Failed | None = None
     ) -> Failure:
         return self._failure(item, error, self.policy.waiting(item.delivery), call)
 
     def _failure(
-        self, item: Item, error: Exception, result: DeliveryResult, call: HandlerCall | None = None
+        self, item: Item, error: Exception, result: DeliveryResult, call: Failed | None = None
     ) -> Failure:
         """Add the details that are stored with a result."""
-        package = call.stack.package if call else ""
+        package = call.handler_package if call else ""
         frames = call_log.from_user_frame(error, package)
         # A saga notes which event has failed, if that is not the delivered one.
         notes = getattr(error, "__notes__", ()) if self.saga_key else ()
         if not result.is_committed_early:
             notes = (*notes, *_commit_notes(call))
-        marks = call.open_marks if call else ()
+        marks = call.transaction.open_marks if call else ()
         result = attrs.evolve(
             result,
             error="; ".join([_stored_error(error), *notes]),
             traceback="".join(traceback.format_exception(type(error), error, frames)),
             is_gap=isinstance(error, EventGapError),
-            crashes=0 if self.has_called else item.delivery.crashes,
-            is_cancelled=_is_cancellation(error),
+            crashes=0 if self.caller.has_called else item.delivery.crashes,
+            is_cancelled=is_cancellation(error),
             failed_at=time.monotonic(),
             saga_key=self.saga_key,
             open_marks=[mark for mark in marks if mark.delivery.queue_key == item.queue.key],
         )
-        seconds = None if call is None else time.monotonic() - self.called_at
+        seconds = None if call is None else time.monotonic() - self.caller.called_at
         return Failure(
             item=item, error=error, result=result, handler_package=package, seconds=seconds
         )
@@ -612,7 +513,7 @@ class _Attempt:
             self._report(failure)
             self.processor.on_failure(failure.item, failure.error)
         for failure in outcome.failures:  # only now, because a batch's failures share their error
-            self._release_frames(failure.error)
+            self.processor.release_frames(failure.error)
 
     def _report(self, failure: Failure) -> None:
         name = self.subscriber.name
@@ -625,12 +526,8 @@ class _Attempt:
             delay = failure.result.retry_in.total_seconds()
             self._log_call([failure.item], f"postponed it by {delay:.1f} s")
 
-    def _track_outage(
-        self, call: HandlerCall, error: Exception, outcome: Outcome, started_at: float
-    ) -> None:
+    def _track_outage(self, error: Exception, outcome: Outcome, started_at: float) -> None:
         """Tell the health check whether this handler can reach the database."""
-        if outcome.is_throttled or isinstance(call.interruption, ClaimLostError):
-            return
         if isinstance(error, InboxUnavailableError) and outcome.failures:
             retry_in = outcome.failures[0].result.retry_in
             self.processor.outages.record(self.handler, started_at, retry_in)
@@ -666,10 +563,10 @@ class _Attempt:
         level = self.processor.call_level
         if call_log.logger.isEnabledFor(level):
             deliveries = [item.delivery for item in batch]
-            seconds = time.monotonic() - self.called_at
+            seconds = time.monotonic() - self.caller.called_at
             call_log.log_call(level, self.subscriber.name, deliveries, outcome, seconds)
 
-    def _log_split(self, batch: Sequence[Item], error: Exception, call: HandlerCall | None) -> None:
+    def _log_split(self, batch: Sequence[Item], error: Exception, call: Failed | None) -> None:
         first = batch[0].delivery
         is_expected = is_postponement(error) or isinstance(error, self.handler.conflicts)
         _logger.log(
@@ -678,14 +575,10 @@ class _Attempt:
             self.subscriber.name,
             len(batch),
             first.message.message_id,
-            call_log.describe_call(first, time.monotonic() - self.called_at),
+            call_log.describe_call(first, time.monotonic() - self.caller.called_at),
             "; ".join([error_line(error), *_commit_notes(call)]),
             extra=delivery_fields(first, self.subscriber.name),
         )
-
-    def _release_frames(self, error: BaseException) -> None:
-        if not self.processor.keeps_tracebacks:
-            release_frames(error)
 
 
 _CRASHES = (
@@ -714,11 +607,178 @@ def _stored_error(error: Exception) -> str:
     return line
 
 
-def _is_cancellation(error: Exception) -> bool:
+def _commit_notes(call: Failed | None) -> list[str]:
+    return [UNDONE_COMMIT] if call is not None and call.transaction.has_savepoint_commit else []
+
+
+@attrs.define(eq=False, kw_only=True)
+class HandlerCaller:
+    """Makes the calls of one attempt, one after the other. It changes no queue.
+
+    Attributes:
+        replace_worker: Called if this worker is abandoned with its handler.
+        release_frames: Called with each error that is not part of a result.
+        has_called: Whether the latest call has reached the handler.
+        called_at: When it began, after any wait for the rate limit.
+    """
+
+    subscriber: DurableSubscriber
+    handler: DurableHandler
+    policy: FailurePolicy
+    throttle: Throttle | None
+    supervisor: CallSupervisor
+    store: IDeliveryStore
+    metrics: IEventMetrics
+    outages: HandlerOutages
+    replace_worker: Callback
+    release_frames: Callable[[BaseException], None]
+    has_called: bool = attrs.field(default=False, init=False)
+    called_at: float = attrs.field(default=0.0, init=False)
+
+    def call(self, events: DecodedBatch, state: DeliveryState) -> CallResult:
+        """Call the handler, and return how the call has ended.
+
+        Raises:
+            WorkerReplaced: The handler was abandoned, and ``replace_worker`` has been called.
+        """
+        self.called_at = time.monotonic()
+        call = self._new_call()
+        try:
+            result = self._supervise(call, events, state)
+        except WorkerReplaced as replaced:
+            self.release_frames(replaced)
+            raise
+        except BaseException as raised:
+            if is_from_signal(raised):
+                raise
+            error = as_failure(raised)
+        else:
+            return self._after_return(call, len(events), result)
+        # Outside the ``except`` block, so that an error of the store is not chained to this one.
+        return self._after_error(call, len(events), error)
+
+    def _new_call(self) -> HandlerCall:
+        return HandlerCall(
+            self.handler.timeout,
+            may_repeat=self.throttle is None,
+            subscriber=self.subscriber.name,
+            uses_loop=self.handler.uses_loop,
+            on_connection_refused=functools.partial(self.outages.record_refusal, self.handler),
+        )
+
+    def _supervise(
+        self, call: HandlerCall, events: DecodedBatch, state: DeliveryState
+    ) -> Committed | Returned:
+        function = functools.partial(self._check_and_call, call, events, state)
+        queues = {item.queue for item in events}
+        # A suspect's worker holds a lock, so it must not be abandoned with its handler.
+        if self.handler.timeout or next(iter(events)).delivery.is_suspect:
+            return self.supervisor.run_in_separate_worker(call, function, queues, self.subscriber)
+        return self.supervisor.run_in_worker(call, function, queues, self.replace_worker)
+
+    def _check_and_call(
+        self, call: HandlerCall, events: DecodedBatch, state: DeliveryState
+    ) -> Committed | Returned:
+        """Check the condition, wait for the rate limit, and call the handler."""
+        deliveries = [item.delivery for item in events]
+        wanted = list(events.values())
+        current_delivery.set(state)
+        first = deliveries[0]
+        # An earlier attempt may have moved a watermark without marking its delivery.
+        new_message_id.set(None if first.failures or first.takeovers else first.message.message_id)
+        if (condition := self.handler.condition) is not None:
+            wanted = self.subscriber.workers.blocking(
+                lambda: [
+                    event for event in events.values() if is_true("condition", condition(event))
+                ]
+            )
+        if wanted and self.throttle is not None:
+            with call.paused():
+                has_turn = self.throttle.wait_for_turn()
+            if not has_turn or not all(item.queue.may_continue for item in events):
+                raise _NoTurnError
+            self.called_at = time.monotonic()
+            self.throttle.split_size = None
+            if deliveries[0].failures - deliveries[0].attempts < _MAX_LOST_TURNS:
+                call.max_wait_before_handler = _MAX_TURN_DELAY_SECONDS
+        call.check()
+        self.has_called = bool(wanted)
+        if not wanted:
+            return Returned()
+        self.handler.call(wanted, deliveries)
+        if self.handler.marks_deliveries or call.interruption is None:
+            for event in wanted:
+                self.metrics.consumed(event.event_type, self.subscriber.name)
+        return Committed() if self.handler.marks_deliveries else Returned()
+
+    def _after_return(
+        self, call: HandlerCall, size: int, result: Committed | Returned
+    ) -> CallResult:
+        if self.has_called:
+            self.outages.clear(self.handler)
+            self.handler.batch_limit.record_success(size, call.clock.share_of_timeout())
+        # An operator's skip has cancelled an async handler, which has caught the cancellation and
+        # returned. Its work may be unfinished, so the delivery must not become DONE.
+        if call.interruption is not None and isinstance(result, Returned):
+            return Skipped()
+        return result
+
+    def _after_error(self, call: HandlerCall, size: int, error: Exception) -> CallResult:
+        if isinstance(error, _NoTurnError):
+            self.release_frames(error)
+            return Throttled()
+        if isinstance(call.interruption, ClaimLostError):
+            self.release_frames(error)
+            return Skipped()
+        is_own_failure = not (is_cancellation(error) or self.policy.is_outage_or_shutdown(error))
+        if isinstance(error, HandlerTimeoutError):
+            error = self._after_timeout(call, size, error)
+        early_commit = self._check_early_commit(call, error)
+        return Failed(
+            error=error,
+            # Read after that query, during which the handler of a cancelled worker can commit.
+            transaction=call.transaction.result(),
+            early_commit=early_commit,
+            is_own_failure=is_own_failure,
+            handler_package=call.stack.package,
+        )
+
+    def _after_timeout(self, call: HandlerCall, size: int, error: Exception) -> Exception:
+        """Make later batches smaller, and return the error by which the call is classified."""
+        report_timeout(self.metrics, self.subscriber.name)
+        if size == 1:
+            return error
+        self.handler.batch_limit.record_timeout(size)
+        _logger.warning(
+            "subscriber %r: a batch of %d events has timed out, so this process reduces the batch "
+            "size to %d for a while. If that recurs, lower batch_size or raise timeout",
+            self.subscriber.name,
+            size,
+            self.handler.batch_limit.size,
+        )
+        # The timeout came while COMMIT was on its way, so the server may still apply it. Halves
+        # that started now would repeat those events. The next claim shows whether they are DONE.
+        if call.is_committing:
+            self.release_frames(error)
+            return ClaimLostError(f"the batch may have been committed: {error}")
+        return error
+
+    def _check_early_commit(self, call: HandlerCall, error: Exception) -> EarlyCommit:
+        marked = [mark.delivery for mark in call.transaction.result().open_marks]
+        if not marked:
+            return EarlyCommit.NO
+        if isinstance(error, InboxUnavailableError) or self.policy.wait_ended.is_set():
+            return EarlyCommit.UNKNOWN
+        try:
+            is_done = self.subscriber.workers.blocking(lambda: self.store.is_any_done(marked))
+        except OutboxStoreError as store_error:
+            level = failure_level(store_error, otherwise=logging.DEBUG)
+            _logger.log(level, "cannot check for an early commit: %s", store_error)
+            return EarlyCommit.UNKNOWN
+        return EarlyCommit.YES if is_done else EarlyCommit.NO
+
+
+def is_cancellation(error: Exception) -> bool:
     """``as_failure`` wraps asyncio's error, which is also the cause of its ``TimeoutError``."""
     is_wrapped = type(error) is RuntimeError and isinstance(error.__cause__, asyncio.CancelledError)
     return is_wrapped or isinstance(error, concurrent.futures.CancelledError)
-
-
-def _commit_notes(call: HandlerCall | None) -> list[str]:
-    return [UNDONE_COMMIT] if call is not None and call.has_savepoint_commit else []

@@ -236,7 +236,7 @@ class DeliveryScheduler:
             self._notify_watcher(name)
         self._wake_up.notify()
         # If a handler shuts the application down, the thread is waiting for that very handler.
-        if not self._processor.is_in_handler:
+        if not self._processor.supervisor.is_in_handler:
             self._thread.join(self._shutdown.timeout_seconds + 2 * _RELEASE_SECONDS)
 
     def _finish_calls_before_exit(self) -> None:

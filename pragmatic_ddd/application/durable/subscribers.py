@@ -73,8 +73,8 @@ class DurableHandler:
     """One function of a subscriber.
 
     Attributes:
-        call: Handles events. It returns whether it has marked the deliveries as DONE in its own
-            transaction. They include those whose condition was false.
+        call: Handles events. The deliveries include those whose condition was false.
+        marks_deliveries: Whether ``call`` marks them as DONE, in the handler's transaction.
         condition: Returns whether to handle an event. It may block.
         retry: The retry policy.
         depends_on: The subscribers that come first.
@@ -91,7 +91,8 @@ class DurableHandler:
         batch_limit: The current batch size, which is below ``batch_size`` after a timeout.
     """
 
-    call: Callable[[Sequence[DomainEvent], Sequence[ClaimedDelivery]], bool]
+    call: Callable[[Sequence[DomainEvent], Sequence[ClaimedDelivery]], None]
+    marks_deliveries: bool = False
     condition: Callable[[DomainEvent], object] | None = None
     retry: Retry = attrs.Factory(Retry)
     depends_on: Sequence[str] = ()

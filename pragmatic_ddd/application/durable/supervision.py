@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Collection
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from pragmatic_ddd.application.durable.calls import Callback, HandlerCall, current_call
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber, IWorkers
@@ -21,9 +21,15 @@ from pragmatic_ddd.ports.deliveries import ClaimedQueue
 
 _logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 _MIN_WAIT_SECONDS = 0.01  # the remaining time does not shrink while the clock is stopped
 _MAX_WAIT_SECONDS = 60.0
 _EXECUTOR_SECONDS = 60.0
+
+_current_supervisor: "contextvars.ContextVar[CallSupervisor | None]" = contextvars.ContextVar(
+    "call_supervisor", default=None
+)
 
 
 class WorkerReplaced(BaseException):
@@ -42,6 +48,11 @@ class CallSupervisor:
         self._running: dict[HandlerCall, _Running] = {}
         self._executor_probe: threading.Event | None = None
         self._probed_at = 0.0
+
+    @property
+    def is_in_handler(self) -> bool:
+        """Whether the caller is one of the handlers that it runs."""
+        return _current_supervisor.get() is self
 
     @property
     def is_executor_stuck(self) -> bool:
@@ -70,13 +81,13 @@ class CallSupervisor:
     def run_in_worker(
         self,
         call: HandlerCall,
-        function: Callable[[], bool],
+        function: Callable[[], T],
         queues: Collection[ClaimedQueue],
         replace_worker: Callback,
-    ) -> bool:
+    ) -> T:
         """Run a call without a timeout, which needs no second thread."""
         try:
-            return self._run(call, function, _Running(queues, replace_worker))
+            return self._run_in_new_context(call, function, _Running(queues, replace_worker))
         finally:
             if call.is_abandoned:
                 raise WorkerReplaced
@@ -84,25 +95,24 @@ class CallSupervisor:
     def run_in_separate_worker(
         self,
         call: HandlerCall,
-        function: Callable[[], bool],
+        function: Callable[[], T],
         queues: Collection[ClaimedQueue],
         subscriber: DurableSubscriber,
-    ) -> bool:
+    ) -> T:
         """Run a call in another thread or task, and raise its ``interruption`` if it gets one."""
         workers = subscriber.workers
-        outcome: concurrent.futures.Future[bool] = concurrent.futures.Future()
+        outcome: concurrent.futures.Future[T] = concurrent.futures.Future()
 
-        def record_outcome() -> bool:
+        def record_outcome() -> None:
             try:
                 outcome.set_result(function())
             except BaseException as error:  # noqa: BLE001  # raised in the worker
                 outcome.set_exception(error)
                 if call.interruption is not None:  # the worker raises that instead
                     release_frames(error)
-            return True
 
         def run() -> None:
-            self._run(call, record_outcome, _Running(queues, lambda: None))
+            self._run_in_new_context(call, record_outcome, _Running(queues, lambda: None))
 
         try:
             workers.start(f"handler {subscriber.name}", run)
@@ -122,9 +132,12 @@ class CallSupervisor:
                 with contextlib.suppress(RuntimeError):  # the next round tries again
                     start_thread("durable-skip", end)
 
-    def _run(self, call: HandlerCall, function: Callable[[], bool], running: _Running) -> bool:
+    def _run_in_new_context(
+        self, call: HandlerCall, function: Callable[[], T], running: _Running
+    ) -> T:
         context = contextvars.Context()
         context.run(current_call.set, call)
+        context.run(_current_supervisor.set, self)
         call.stack.follow_thread()
         self._running[call] = running
         try:

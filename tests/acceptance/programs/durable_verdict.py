@@ -4,6 +4,7 @@ import runpy
 import secrets
 import sys
 
+from pragmatic_ddd.application.durable.call_results import Committed, Returned
 from pragmatic_ddd.application.durable.processing import _Attempt
 from pragmatic_ddd_sqlalchemy.deliveries import appending
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore as Store
@@ -19,8 +20,10 @@ def lost(folder):
 
 
 def applied_twice(folder):
-    finish = _Attempt._finish
-    _Attempt._finish = lambda self, batch, is_marked: finish(self, batch, is_marked=False)
+    outcome_of = _Attempt._outcome_of
+    _Attempt._outcome_of = lambda self, result, batch: outcome_of(
+        self, Returned() if result == Committed() else result, batch
+    )
     Store.complete_in = lambda *_: None
     Store.complete = lambda self, claimed: self._write(
         lambda connection, _: self._queues.complete(connection, claimed)

@@ -26,7 +26,7 @@ def a_queue(number, **fields):
 
 
 def batches_of(queues):
-    handler = DurableHandler(call=lambda *_: False, batch_size=10)
+    handler = DurableHandler(call=lambda *_: None, batch_size=10)
     claims = buffer.ClaimBuffer(DurableSubscriber(name="index", handlers={"step": handler}))
     claims.add(queues)
     return [[item.delivery.id for item in batch] for batch in iter(claims.take, [])]

@@ -179,7 +179,7 @@ def scheduler(warm_store, monkeypatch):
     monkeypatch.setattr(DeliveryScheduler, "is_alive", True)
     monkeypatch.setattr(ThreadWorkers, "start", lambda *_: None)
     subscriber = DurableSubscriber(
-        name="ship", handlers={"step": DurableHandler(call=lambda *_: False)}
+        name="ship", handlers={"step": DurableHandler(call=lambda *_: None)}
     )
     processor = DeliveryProcessor(store=warm_store, serializer=None, metrics=NoMetrics())
     scheduler = DeliveryScheduler(processor, [subscriber], DurableConfig(poll_interval=HOUR))
@@ -378,7 +378,7 @@ def test_nothing_is_claimed_before_the_next_turn_of_a_rate_limit(scheduler, data
 
 @pytest.mark.parametrize("latest_only", [False, True])
 def test_only_a_latest_only_subscriber_claims_nothing_ahead(latest_only):
-    handler = DurableHandler(call=lambda *_: False, latest_only=latest_only)
+    handler = DurableHandler(call=lambda *_: None, latest_only=latest_only)
     buffer = ClaimBuffer(DurableSubscriber(name="ship", handlers={"step": handler}))
     buffer._seconds_per_delivery = 0.001
 

@@ -46,7 +46,7 @@ def claim_latest(store, request=LATEST):
 @on_every_database
 @pytest.mark.parametrize("concurrency", [2, 4])
 def test_aggregates_take_turns_if_each_claim_gets_one_call(store, database, concurrency):
-    handler = DurableHandler(call=lambda *_: False, latest_only=True)
+    handler = DurableHandler(call=lambda *_: None, latest_only=True)
     subscriber = DurableSubscriber(name="ship", handlers={"step": handler}, concurrency=concurrency)
     start = dt.datetime.now(dt.UTC) - HOUR
     handled = []
