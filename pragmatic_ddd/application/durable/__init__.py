@@ -3,6 +3,8 @@
 ::
 
     broker or outbox ──▶ intake ──▶ IDeliveryStore ◀──▶ scheduler ──▶ buffer ──▶ processing
+
+    processing ──▶ handler_caller ──▶ CallResult ──▶ Outcome ──▶ the claimed queues
 """
 
 from pragmatic_ddd import _lazy_exports

@@ -252,13 +252,14 @@ class _Attempt:
             return
 
         started_at = time.monotonic()
-        state = _state_of(list(events))
+        items = list(events)
+        state = _state_of(items)
         earlier_ends = count_as_interrupted(events)
         result = self.caller.call(events, state)
         if isinstance(result, Failed):
             self._note_saga_key(events)
 
-        outcome = self._outcome_of(result, list(events))
+        outcome = self._outcome_of(result, items)
         if not is_interrupted(result):
             outcome = attrs.evolve(outcome, previous_interrupted_ends=earlier_ends)
         self._apply(outcome)
@@ -266,11 +267,8 @@ class _Attempt:
         if isinstance(result, Failed):
             self._track_outage(result.error, outcome, started_at)
             self.processor.release_frames(result.error)
-        elif self.caller.has_called and next(iter(events)) in (
-            *outcome.finished,
-            *outcome.unmarked,
-        ):
-            self._log_call(list(events), "succeeded")
+        elif self.caller.has_called and items[0] in (*outcome.finished, *outcome.unmarked):
+            self._log_call(items, "succeeded")
         if outcome.to_split:
             self._run_halves(outcome.to_split)
 
