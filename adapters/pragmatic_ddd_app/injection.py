@@ -18,7 +18,7 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.message_context import MessageContext
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.annotations import signature_of
-from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
+from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import IBroadcastMessenger, IUnitOfWork
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_app.host_container import GetService
@@ -36,7 +36,7 @@ _misuse = MisuseLog(__name__)
 _SYNC_TYPES = (Session, IUnitOfWork, SqlAlchemyUnitOfWork)
 _ASYNC_TYPES = (AsyncSession, AsyncUnitOfWork)
 _UNITS_OF_WORK = (IUnitOfWork, SqlAlchemyUnitOfWork, AsyncUnitOfWork)
-_POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _NO_SERVICES = punq.Container()
 
 
@@ -108,7 +108,7 @@ def parameters_of(
         found.append(Parameter(name, annotation, Source.CUSTOM_INBOX if is_custom else source))
     for position, parameter in enumerate(declared):
         is_keyword = parameter.kind is parameter.KEYWORD_ONLY
-        if not is_keyword and (parameter.kind not in _POSITIONAL or position <= bool(inbox)):
+        if not is_keyword and (parameter.kind not in POSITIONAL or position <= bool(inbox)):
             continue
         if parameter.default is not parameter.empty:
             _warn_of_depends(subscriber, parameter)
@@ -118,12 +118,16 @@ def parameters_of(
             raise SubscriptionError(
                 f"subscriber {subscriber!r}: parameter {parameter.name!r} {problem}"
             )
-        found.append(Parameter(parameter.name, annotation, _source_of(annotation), is_keyword))
+        found.append(Parameter(parameter.name, annotation, source_of(annotation), is_keyword))
     return found
 
 
-def command_parameters(name: str, function: Callable[..., object]) -> list[Parameter]:
-    """Return the parameters after the command that have no default.
+def command_parameters(
+    name: str, function: Callable[..., object], value_count: int, fix_call: Callable[[], str]
+) -> list[Parameter]:
+    """Return the parameters after the values that have no default.
+
+    ``fix_call`` returns the advice for a parameter that lacks its value.
 
     Raises:
         TypeError: A parameter cannot be injected.
@@ -132,7 +136,7 @@ def command_parameters(name: str, function: Callable[..., object]) -> list[Param
     for position, parameter in enumerate(signature_of(function).parameters.values()):
         is_keyword = parameter.kind is parameter.KEYWORD_ONLY
         where = f"command {name!r}: parameter {parameter.name!r}"
-        if position == 0 or not (is_keyword or parameter.kind in _POSITIONAL):
+        if not is_keyword and (parameter.kind not in POSITIONAL or position < value_count):
             continue
         if _is_depends(parameter.default):
             raise TypeError(
@@ -142,15 +146,16 @@ def command_parameters(name: str, function: Callable[..., object]) -> list[Param
             continue
         annotation = annotation_of(function, position)
         if annotation is parameter.empty:
+            as_value = "" if is_keyword else f"; if it is a value, {fix_call()}"
             raise TypeError(
                 f"{where} has no annotation: annotate it as a session, a unit of work or a class "
-                "in the container, or give it a default"
+                f"in the container, or give it a default{as_value}"
             )
         if annotation is MessageContext:
             raise TypeError(f"{where} cannot be a MessageContext: put what it needs in the command")
         if problem := _annotation_problem(annotation):
             raise TypeError(f"{where} {problem}")
-        found.append(Parameter(parameter.name, annotation, _source_of(annotation), is_keyword))
+        found.append(Parameter(parameter.name, annotation, source_of(annotation), is_keyword))
     return found
 
 
@@ -326,31 +331,6 @@ class Injector:
         return SubscriptionError(f"{where} {problem}")
 
 
-class CommandInjector(Injector):
-    """Provides what a handler gets, except ``MessageContext``. ``subscriber`` names the command."""
-
-    def call_command(
-        self,
-        command: object,
-        values: Mapping[Source, object],
-        run: Run,
-        get_service: GetService | None,
-    ) -> object:
-        """Call the function, or raise ``ConfigurationError`` if a service cannot be provided."""
-        try:
-            arguments, keywords = self._arguments(None, values, run, get_service)
-        except punq.MissingDependencyError:
-            # The service has passed its check with the values of a handler. Find the parameter.
-            if get_service is None:
-                self.sources(None, values)
-            raise
-        return self.handler(command, *arguments, **keywords)
-
-    def _error(self, parameter: Parameter, problem: str) -> Exception:
-        where = f"command {self.subscriber!r}: parameter {parameter.name!r}"
-        return ConfigurationError([f"{where} {problem}"])
-
-
 class _Registered:
     """Receives a container's messenger. Without a registration, punq passes the default."""
 
@@ -389,7 +369,8 @@ def _resolution_advice(error: Exception, values: Mapping[Source, object]) -> str
     return advice
 
 
-def _source_of(annotation: object) -> Source:
+def source_of(annotation: object) -> Source:
+    """Return where the argument for an annotation comes from."""
     if annotation in _UNITS_OF_WORK:
         return Source.UNIT_OF_WORK
     if _is_subclass(annotation, (Session, AsyncSession)):

@@ -4,7 +4,7 @@ import contextlib
 import inspect
 import types
 import typing
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from typing import Any
 
 from sqlalchemy.orm import Session
@@ -13,43 +13,53 @@ from sqlalchemy.util import await_only
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.message_context import MessageContext, current_events
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, synchronous_result
 from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd_app.execution.injector import CommandInjector
 from pragmatic_ddd_app.execution.signatures import SignatureCache
+from pragmatic_ddd_app.execution.values import ValueParameters
 from pragmatic_ddd_app.handlers.context import HandlerContext
 from pragmatic_ddd_app.handlers.leftovers import noting_leftovers
 from pragmatic_ddd_app.handlers.side_effects import running_handler
 from pragmatic_ddd_app.handlers.stages import values_of
 from pragmatic_ddd_app.host_container import GetService
-from pragmatic_ddd_app.injection import CommandInjector, Parameter, Source, command_parameters
+from pragmatic_ddd_app.injection import Parameter, Source, command_parameters
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
 
 class CommandFunction:
-    """A function that can run as a command of an application.
+    """A function that can run as a command of an application, with the values of one call.
 
     Attributes:
         name: The function's name, for messages.
         session_class: The class with which its session parameter is annotated, if it has one.
 
     Raises:
-        TypeError: Its signature is invalid, or does not fit the engine.
+        TypeError: Its signature is invalid, or does not fit the values or the engine.
     """
 
     def __init__(
-        self, function: object, context: HandlerContext, signatures: SignatureCache
+        self,
+        function: object,
+        values: tuple[object, ...],
+        keywords: Collection[str],
+        context: HandlerContext,
+        signatures: SignatureCache,
     ) -> None:
         if not callable(function) or isinstance(function, type):
             raise TypeError(
                 f"expected a function, got {safe_repr(function)}: call "
-                "app.execute(function, command)"
+                "app.execute(function, *values)"
             )
         named = getattr(function, "func", function)  # a partial has no name
         self.name: str = getattr(named, "__name__", type(named).__name__)
         self._function: Callable[..., object] = function
         self._is_async = context.sessions.is_async
-        parameters = signatures.parameters(function, self._checked_parameters)
+        self._values = values
+        if keywords:
+            fix = ValueParameters(self.name, function, len(values) + len(keywords)).fix()
+            raise self._error(f"takes its values by position, got {'=, '.join(keywords)}=: {fix}")
+        parameters = signatures.parameters(function, len(values), self._checked_parameters)
         self.session_class: type | None = None
         for parameter in parameters:
             if parameter.source is Source.SESSION:
@@ -68,19 +78,31 @@ class CommandFunction:
             parameters=parameters,
             container=context.container,
             messenger=context.messenger,
+            values=values,
         )
 
-    def call(self, command: object, work: SqlAlchemyUnitOfWork) -> object:
+    def call(self, work: SqlAlchemyUnitOfWork) -> object:
         """Create its services and run it to the end. With an async engine, use a greenlet."""
-        values = values_of(work)
-        if self.session_class and not isinstance(values[Source.SESSION], self.session_class):
+        try:
+            return self._call(work)
+        except AttributeError as error:
+            # It may have used its only value as the unit of work; see ValueParameters.check.
+            if len(self._values) == 1 and error.name and error.obj is self._values[0]:
+                expected = ValueParameters(self.name, self._function, 1)
+                if expected.is_transaction_filled:
+                    raise expected.error() from error
+            raise
+
+    def _call(self, work: SqlAlchemyUnitOfWork) -> object:
+        provided = values_of(work)
+        if self.session_class and not isinstance(provided[Source.SESSION], self.session_class):
             raise self._error(
                 f"takes a {safe_repr(self.session_class)}, but its caller's session has another "
                 "class: pass a factory for that class as Application(sessions=...)"
             )
         with contextlib.ExitStack() as stack:
-            get_service = self._open_scope(stack, values[Source.SESSION])
-            result: Any = self._injector.call_command(command, values, self._run, get_service)
+            get_service = self._open_scope(stack, provided[Source.SESSION])
+            result: Any = self._injector.call_command(provided, self._run, get_service)
             if self._is_async:
                 result = await_only(result)
                 if inspect.iscoroutine(result):
@@ -109,7 +131,10 @@ class CommandFunction:
 
     def _checked_parameters(self) -> list[Parameter]:
         self._check_signature()
-        parameters = command_parameters(self.name, self._function)
+        count = len(self._values)
+        expected = ValueParameters(self.name, self._function, count)
+        expected.check()
+        parameters = command_parameters(self.name, self._function, count, expected.fix)
         for parameter in parameters:
             self._check_fits_engine(parameter)
         return parameters
@@ -122,10 +147,6 @@ class CommandFunction:
             if self._is_async:
                 raise self._error("must be an async def, because the engine is async")
             raise self._error("must be a plain def, because the engine is not async")
-        try:
-            signature_of(function).bind_partial(None)
-        except TypeError:
-            raise self._error("must take the command as its first parameter") from None
 
     def _check_fits_engine(self, parameter: Parameter) -> None:
         if parameter.is_transactional and parameter.is_async != self._is_async:

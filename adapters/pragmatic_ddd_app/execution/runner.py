@@ -1,7 +1,7 @@
 """Runs a command: once in its caller's transaction, or else with retries in its own."""
 
 import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from types import CoroutineType
 from typing import cast
 
@@ -50,11 +50,17 @@ class CommandRunner:
     outbox: sa.Table
     _signatures: SignatureCache = attrs.field(factory=SignatureCache, init=False)
 
-    def execute(self, function: Callable[..., object], command: object, attempts: object) -> object:
+    def execute(
+        self,
+        function: Callable[..., object],
+        values: tuple[object, ...],
+        keywords: Collection[str],
+        attempts: object,
+    ) -> object:
         """Return the function's result, or a coroutine for it if the engine is async."""
         context = self.context()
-        checked = CommandFunction(function, context, self._signatures)
-        if (aggregate := next(_aggregates_in(command), None)) is not None:
+        checked = CommandFunction(function, values, keywords, context, self._signatures)
+        if (aggregate := next(_aggregates_in(values), None)) is not None:
             raise TypeError(
                 f"command {checked.name!r} got the aggregate {type(aggregate).__name__}: pass its "
                 "id or its data, so that each attempt can load or create it"
@@ -63,7 +69,7 @@ class CommandRunner:
             raise TypeError(f"attempts must be an int, got {safe_repr(attempts)}")
         if attempts < 1:
             raise ValueError(f"attempts must be at least 1, got {attempts}")
-        execution = _Execution(context.sessions, self.outbox, checked, command, attempts)
+        execution = _Execution(context.sessions, self.outbox, checked, attempts)
         if not context.sessions.is_async:
             return execution.run()
         coroutine = cast("CoroutineType[object, object, object]", greenlet_spawn(execution.run))
@@ -76,7 +82,6 @@ class _Execution:
     sessions: Sessions
     outbox: sa.Table
     function: CommandFunction
-    command: object
     attempts: int
 
     def run(self) -> object:
@@ -123,7 +128,7 @@ class _Execution:
         call = RunningCall(self.sessions, name, work.session, is_command=True)
         try:
             with call, kept_open(work, name), unwrapped_translated(), conflicts_translated():
-                result = self.function.call(self.command, work)
+                result = self.function.call(work)
         except DBAPIError as error:  # the same error, whether an autoflush or the commit finds it
             raise translate_error(error, None, None) from error
         for aggregate in _aggregates_in(result):

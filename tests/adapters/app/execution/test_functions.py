@@ -145,7 +145,7 @@ def test_invalid_calls_are_rejected(bank):
         with_async_session: "as Session or IUnitOfWork",
         with_depends: "only FastAPI resolves",
         generator: "must not be a generator",
-        lambda: None: "must take the command",
+        lambda: None: "got 1 value",
         lambda _command, _work: None: "'_work' has no annotation",
         lambda command: deposit_async(command, None): "returned a coroutine",
     }

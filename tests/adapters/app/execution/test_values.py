@@ -1,0 +1,179 @@
+"""The values of a command: any number of them, the calls of 0.7.0, and wrong calls."""
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd import IUnitOfWork
+from pragmatic_ddd.errors import ConcurrencyError, ConfigurationError
+from pragmatic_ddd_app import Application, AsyncUnitOfWork
+from tests.adapters.app.execution.bank import Account, sync_only
+
+
+@dataclasses.dataclass
+class Money:
+    cents: int
+
+
+@dataclasses.dataclass
+class Fees:
+    cents = 1
+
+
+@pytest.fixture
+def work_class(bank):
+    return AsyncUnitOfWork if bank.is_async else IUnitOfWork
+
+
+@pytest.fixture
+def execute(bank):
+    """Executes a plain function that sends no statement, on either kind of engine."""
+    bank.container.register(Fees)
+
+    def execute_async(function, *values, **options):
+        async def awaited(*arguments, **keywords):
+            return function(*arguments, **keywords)
+
+        functools.update_wrapper(awaited, function)
+        return asyncio.run(bank.app.execute(awaited, *values, **options))
+
+    return execute_async if bank.is_async else bank.app.execute
+
+
+@sync_only
+def test_commands_take_several_values_or_none_also_when_joined_and_retried(bank):
+    conflicts = [ConcurrencyError("stale")]
+
+    def transfer(source_id: int, target_id: int, amount: int, work: IUnitOfWork):
+        work.get(Account, source_id).deposit(-amount)
+        work.get(Account, target_id).deposit(amount)
+        if conflicts:
+            raise conflicts.pop()
+
+    def close_day(work: IUnitOfWork):
+        work.get(Account, 1).deposit(5)
+        bank.app.execute(transfer, 1, 2, 3)
+
+    bank.app.execute(close_day)
+
+    assert bank.stored() == ([2, 3], 3)
+
+
+def test_the_number_of_values_decides_what_is_injected(execute, work_class):
+    def price(fees: Fees, rebate=0, *extras, work: work_class):
+        return fees.cents, rebate, extras
+
+    assert execute(price) == (1, 0, ())
+    assert execute(price, Money(2)) == (2, 0, ())
+    assert execute(price, Money(2), 3, 4, 5, 6, attempts=1) == (2, 3, (4, 5, 6))
+    assert execute(price) == (1, 0, ())
+
+
+@pytest.mark.parametrize("has_tester", [False, True])
+def test_released_calls_keep_working(bank, execute, work_class, outbox_tester, has_tester, caplog):
+    bank.container.register(str, instance="key")
+    cents = 1
+    if has_tester:
+        cents = 9
+        outbox_tester(bank.app).override(Fees, Money(cents))
+
+    def positional(value, work: work_class, fees: Fees):
+        return value, fees.cents
+
+    def positional_only(value, fees: Fees, work: work_class, /):
+        return value, fees.cents
+
+    def keyword_only(value=5, *, work: work_class, fees: Fees):
+        return value, fees.cents
+
+    def variadic(*values, fees: Fees, **keywords):
+        return *values, *keywords, fees.cents
+
+    def own_attempts(value, attempts=cents):
+        return value, attempts
+
+    def plain_service(value: "Undefined", key: str):  # noqa: F821
+        return value, key == "key" and cents
+
+    def service_first(value: Fees, fees: Fees):
+        return value, fees.cents
+
+    def work_first(value: work_class, fees: Fees):
+        return value, fees.cents
+
+    def session_first(value: orm.Session, work: work_class):
+        return value, cents
+
+    class Teller:
+        def __call__(self, value, fees: Fees):
+            return value, fees.cents
+
+    functions = [
+        *(positional, positional_only, keyword_only, variadic, own_attempts, plain_service),
+        *(service_first, work_first, session_first, Teller(), Teller().__call__),
+        functools.partial(Teller.__call__, None),
+        functools.partial(own_attempts, attempts=cents),
+        lambda value: (value, cents),
+    ]
+    for function in functions:
+        for value in (None, (), (1, 2), {"attempts": 1}, orm.Session()):
+            assert execute(function, value) == (value, cents)
+        assert execute(function, 7, attempts=2) == (7, cents)
+    assert not caplog.text
+
+
+def test_a_wrong_call_is_shown_the_right_one(execute, work_class):
+    def pay(order_id: int, note: str | None, work: work_class, fees: Fees): ...
+    def untyped(order_id, note, work: work_class): ...
+    def swapped(work: work_class, order_id: int): ...
+    def late(order_id: int, work: work_class, note: str): ...
+    def close_day(work: work_class):
+        return work.session
+
+    calls = [
+        *((pay, count, "call app.execute(pay, order_id, note)") for count in (0, 1, 3, 5)),
+        (untyped, 1, "call app.execute(untyped, order_id, note)"),
+        (swapped, 1, "swapped(order_id, work), and call app.execute(swapped, order_id)"),
+        (late, 2, "late(order_id, note, work), and call app.execute(late, order_id, note)"),
+        (close_day, 1, "got 1 value: call app.execute(close_day)"),
+    ]
+    for function, count, fix in calls:
+        with pytest.raises(TypeError) as raised:
+            execute(function, *[None] * count)
+        assert str(raised.value).endswith(fix)
+    with pytest.raises(TypeError, match=r"got note=: call app.execute\(pay, order_id, note\)"):
+        execute(pay, 1, note="")
+    with pytest.raises(TypeError, match="pass its id"):
+        execute(pay, 1, Account())
+    with pytest.raises(AttributeError):
+        execute(lambda value: value.missing, 1)
+
+
+def test_a_missing_object_may_be_a_value_or_a_service(execute, work_class):
+    def pay(order_id: int, amount: Money, work: work_class): ...
+
+    with pytest.raises(ConfigurationError, match=r"execute\(pay, order_id, amount\).*register"):
+        execute(pay, 1)
+
+
+def test_the_error_of_another_container_shows_the_right_call(url):
+    class Scope:
+        def get(self, service):
+            raise LookupError(service)
+
+    def pay(order_id: int, cents: int): ...
+
+    app = Application.service(
+        "bank",
+        sa.create_engine(url, poolclass=sa.NullPool),
+        metadata=sa.MetaData(),
+        container=lambda _: contextlib.nullcontext(Scope()),
+    )
+
+    with pytest.raises(LookupError, match=r"execute\(pay, order_id, cents\)"):
+        app.execute(pay, 1)
