@@ -11,6 +11,11 @@ import typing
 from pragmatic_ddd_pytest import lazy_imports, rewriting
 
 if importlib.util.find_spec("pytest") is not None:
+    from pragmatic_ddd_pytest.options import (
+        pytest_addoption,
+        pytest_configure,
+        pytest_load_initial_conftests,
+    )
     from pragmatic_ddd_pytest.plugin import (
         outbox_tester,
         pytest_fixture_setup,
@@ -29,7 +34,10 @@ else:
 
 __all__ = [
     "outbox_tester",
+    "pytest_addoption",
+    "pytest_configure",
     "pytest_fixture_setup",
+    "pytest_load_initial_conftests",
     "pytest_runtest_call",
     "pytest_runtest_teardown",
 ]

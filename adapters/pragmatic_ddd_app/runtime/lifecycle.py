@@ -10,6 +10,7 @@ from typing import Self
 
 import attrs
 
+from pragmatic_ddd import _test_run
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.health import ComponentHealth, HealthReport
 from pragmatic_ddd.application.outbox.relay.service import RelayApplication
@@ -235,6 +236,8 @@ class Lifecycle:
         )
 
     def _launch(self, roles: frozenset[str], loop: asyncio.AbstractEventLoop | None) -> None:
+        if _test_run.takes_no_roles:
+            roles = frozenset()
         self.subscriptions.loop = loop
         self.runtime = Runtime(
             self.wiring,
@@ -247,7 +250,13 @@ class Lifecycle:
         call_at_exit(self.application.shutdown)
 
     def _wait(self, timeout: dt.timedelta) -> bool:
-        return self.runtime is not None and self.runtime.wait_until_idle(timeout)
+        is_idle = self.runtime is not None and self.runtime.wait_until_idle(timeout)
+        if not is_idle and self._roles and _test_run.takes_no_roles:
+            raise RuntimeError(
+                "nothing delivers the events, because the pytest option pragmatic_ddd_no_roles is "
+                "set: call outbox_tester(app) first, or pass -o pragmatic_ddd_no_roles=false"
+            )
+        return is_idle
 
     def _renew_lock(self) -> None:
         self._lock = threading.RLock()
