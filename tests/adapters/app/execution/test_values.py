@@ -177,3 +177,15 @@ def test_the_error_of_another_container_shows_the_right_call(url):
 
     with pytest.raises(LookupError, match=r"execute\(pay, order_id, cents\)"):
         app.execute(pay, 1)
+
+
+@sync_only
+def test_an_omitted_list_is_reported(execute, caplog):
+    def with_plugins(order_id: int, plugins: list[Money]): ...
+    def tag(order_id: int, tags: list[str]): ...
+
+    execute(with_plugins, 1)
+    execute(tag, 1, [])
+    assert not caplog.records
+    execute(tag, 1)
+    assert [record.pragmatic_ddd_code for record in caplog.records] == ["missing-command-value"]
