@@ -23,6 +23,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.disabled_loggers import logging_problems
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import (
     ICreatesTopics,
@@ -220,6 +221,7 @@ class ApplicationChecks:
             if not one.is_replaced:
                 yield one.problem
         yield from unknown_settings(settings, valid)
+        yield from logging_problems()
 
     def _destination(self) -> list[Problem]:
         if not self.wiring.sends or self.roles.isdisjoint({"write", "relay"}):

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.disabled_loggers import report_disabled_loggers
 from pragmatic_ddd.application.arguments import may_hold_credentials
 from pragmatic_ddd.application.events import BrokerEventManager
 from pragmatic_ddd_app.declarations.recurring import RecurringEvent
@@ -43,6 +44,7 @@ def log_start(
     is_worker: bool,
 ) -> None:
     """Log the subscribers. A worker, which has no other purpose, also logs its set-up."""
+    report_disabled_loggers()
     if is_worker:
         _log_worker(wiring)
     _log_subscribers(wiring.messaging, subscriptions, roles, excluded)

@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from pragmatic_ddd.application import disabled_loggers
 from pragmatic_ddd.errors import ForeignEventError, SubscriptionError
 from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_cli import main
@@ -209,3 +210,23 @@ def test_a_composite_key_is_told_to_pass_one_column():
     with pytest.raises(TypeError, match="pass one column of the key"):
         OrderPaid(aggregate_id=(1, 2))
     assert "one column of the key" in str(ForeignEventError("follows", (1, 2), "followed", "1/2"))
+
+
+@pytest.mark.parametrize(
+    ("prefix", "reports"), [("pragmatic_ddd", 1), ("pragmatic_ddd.application.durable.call_log", 0)]
+)
+def test_disabled_loggers_are_reported_once(new_app, monkeypatch, capsys, prefix, reports):
+    app = new_app(events=[OrderPaid], roles=[])
+    disabled_loggers._write_once.cache_clear()
+    names = [name for name in logging.root.manager.loggerDict if name.startswith(prefix)]
+    for name in names:
+        monkeypatch.setattr(logging.getLogger(name), "disabled", True)
+
+    for _ in range(2):
+        with app:
+            pass
+
+    fix = "disable_existing_loggers=False"
+    assert capsys.readouterr().err.count(fix) == reports
+    assert sum(fix in finding.fix for finding in app.diagnose()) == reports
+    assert all(logging.getLogger(name).disabled for name in names)
