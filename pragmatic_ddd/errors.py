@@ -158,6 +158,11 @@ class ForeignEventError(DomainError):
             f"{self.aggregate_name} {self.aggregate_id!r} cannot collect {self.event_type} "
             f"with aggregate_id {self.event_aggregate_id!r}: "
         )
+        if str(self.event_aggregate_id).startswith("no-key:"):  # see default_job_key
+            return (
+                f"{self.aggregate_name} {self.aggregate_id!r} cannot collect the job "
+                f"{self.event_type} without a key: create it with aggregate_id=self.id"
+            )
         if self.aggregate_id is None:
             return problem + (
                 "the aggregate has no id yet; use collect_event_later(), which builds the event "

@@ -64,7 +64,7 @@ def enqueue(
     outbox = outbox_of(sync_session)
     if outbox.timers is None:
         raise SubscriptionError(
-            f"job {job.event_type} needs a durable subscriber: pass Application(durable=True), and "
+            f"job {job.event_type} needs a durable subscriber: pass durable=True, and "
             "create its tables"
         )
     subscribers = outbox.internals.job_subscribers

@@ -16,7 +16,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if missing := [name for name in _REQUIRED if importlib.util.find_spec(name) is None]:
         sys.stderr.write(
             f"error: the command line needs {', '.join(missing)}: "
-            "pip install 'pragmatic-ddd[cli]'\n"
+            'in the clone of pragmatic-ddd, run pip install ".[cli]"\n'
         )
         return 2
     from pragmatic_ddd_cli.commands import execute

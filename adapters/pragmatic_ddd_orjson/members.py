@@ -11,6 +11,7 @@ import typing
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.constructor_check import (
     ConstructorProblem,
     is_minor_change,
@@ -221,6 +222,12 @@ def _qualifier(hint: Annotation) -> str | None:
 
 
 def _fields(model: Annotation) -> list[Member]:
+    if DomainEvent in model.__mro__:
+        base = next(filter(is_pydantic_model, model.__bases__)).__name__
+        raise ConversionError(
+            f"an event cannot be a pydantic model: remove {base} from the bases of "
+            f"{model.__name__}, or keep the model in a field"
+        )
     if hasattr(model, "__mapper__") or has_attrs_fields(model):
         raise ConversionError(f"{model.__name__} is an entity: use its id or a copy of its values")
     model.model_rebuild(raise_errors=False)  # resolves forward references

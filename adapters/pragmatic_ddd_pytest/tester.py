@@ -421,7 +421,7 @@ class OutboxTester:
     def _durable_for(self, feature: str) -> DurableDeliveries:
         if self._durable is None:
             raise RuntimeError(
-                f"{feature} needs Application(durable=True): without it, there is no clock, and "
+                f"{feature} needs durable=True: without it, there is no clock, and "
                 "deliver() raises a handler's error"
             )
         return self._durable

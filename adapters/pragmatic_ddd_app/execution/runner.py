@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd_app.execution.unadded import seems_forgotten, warn_if_not_stored
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError
@@ -90,7 +91,8 @@ class _Execution:
             return self._run_with_retries()
         # A retry would see the same snapshot, so the owner of the transaction has to retry.
         with joined_transaction(caller.session_to_join(self.function.name), self.outbox) as work:
-            return self._call(work)
+            result, _ = self._call(work)  # the caller may still add what it returns
+            return result
 
     def _run_with_retries(self) -> object:
         new_session = self.sessions.of_class(self.function.session_class)
@@ -100,7 +102,7 @@ class _Execution:
             watch_separate_command(work.session, self.function.name)
             try:
                 with new_transaction(work, self.outbox):
-                    return self._call(work)
+                    result, unadded = self._call(work)
             except Exception as error:
                 if not _is_safe_to_retry(error, work):
                     raise
@@ -109,6 +111,9 @@ class _Execution:
                         raise ConcurrencyError(f"{summary}: {error}") from error
                     error.add_note(summary)
                     raise
+            else:
+                warn_if_not_stored(self.function.name, unadded)
+                return result
             back_off(min(attempt + _SKIPPED_BACKOFF_STEPS, _LAST_BACKOFF_STEP))
             attempt += 1
 
@@ -123,7 +128,8 @@ class _Execution:
             return f"command {self.function.name!r} failed in attempt {attempt}, its last"
         return None
 
-    def _call(self, work: SqlAlchemyUnitOfWork) -> object:
+    def _call(self, work: SqlAlchemyUnitOfWork) -> tuple[object, list[AggregateRoot]]:
+        """Return the result, and the new aggregates in it that were not added."""
         name = self.function.name
         call = RunningCall(self.sessions, name, work.session, is_command=True)
         try:
@@ -131,9 +137,12 @@ class _Execution:
                 result = self.function.call(work)
         except DBAPIError as error:  # the same error, whether an autoflush or the commit finds it
             raise translate_error(error, None, None) from error
+        unadded = []
         for aggregate in _aggregates_in(result):
             work._keep_readable(aggregate)  # noqa: SLF001
-        return result
+            if seems_forgotten(aggregate, work.session):
+                unadded.append(aggregate)
+        return result, unadded
 
 
 def _is_safe_to_retry(error: Exception, work: SqlAlchemyUnitOfWork) -> bool:

@@ -117,8 +117,10 @@ def _problems(
     declared: Sequence[Subscription],
     bind: sa.Engine | sa.Connection,
 ) -> Iterator[str]:
-    if wiring.store.archive is None or wiring.outbox.timers is None:
-        yield "pass Application(durable=True, archive=True), and create the new tables"
+    if wiring.outbox.timers is None:
+        yield "pass durable=True, archive=True to the application, and create the new tables"
+    elif wiring.store.archive is None:
+        yield "pass archive=True to the application, and create the new tables"
     # By name, because another MetaData can define or reflect the same table.
     options = bind.get_execution_options()
     names = [TableName.of(table, options) for table in model.tables]

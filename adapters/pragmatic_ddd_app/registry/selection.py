@@ -44,7 +44,7 @@ class Selection:
             )
         if subscriptions.durable is None:
             problem = (
-                "only durable subscribers can be selected: pass Application(durable=True), and "
+                "only durable subscribers can be selected: pass durable=True, and "
                 "create its tables"
             )
         elif "consume" not in roles:

@@ -32,7 +32,8 @@ class ApplicationEncoding(EventEncoding):
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
         reject_in_read_model("raise or schedule an event")
         if event.event_type not in self.event_names:
-            reason = unlisted_event_advice(type(event))
+            advice = unlisted_event_advice(type(event))
+            reason = f"{advice}. If it has a subscriber, pass its router in routers=[...] instead"
             raise EventSerializationError(event.event_type, "", reason)
         token = is_read_here.set(type(event) in self.read_events)
         try:

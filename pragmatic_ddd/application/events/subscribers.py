@@ -36,7 +36,10 @@ class SubscriberOrderManager:
                 Nothing was added.
         """
         if code in self._predecessors:
-            raise SubscriptionError(f"{self.event_type} already has a subscriber {code!r}")
+            raise SubscriptionError(
+                f"{self.event_type} already has a subscriber {code!r}: choose another name or, if "
+                "you have run its declaration again, create a new Router and application"
+            )
         predecessors = tuple(dict.fromkeys(depends_on))
         try:
             graphlib.TopologicalSorter({code: predecessors, **self._predecessors}).prepare()

@@ -194,7 +194,9 @@ class OutboxRelayConfig:
         minimum = longest_call + _MARGIN
         problems = [
             f"outbox.{name} = {value}: must be longer than {minimum} (the event manager's longest "
-            f"call of {longest_call} plus {_MARGIN})"
+            f"call of {longest_call} plus {_MARGIN}); to lower that minimum, reduce "
+            "event.local.longest-call or, with a broker, its send timeout, such as "
+            "rocketmq.send-msg-timeout"
             for name, value in (("lease", self.lease), ("grace", self.grace))
             if value <= minimum
         ]

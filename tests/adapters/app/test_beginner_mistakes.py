@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import dataclasses
 import json
 import logging
 import sys
@@ -9,15 +10,18 @@ import threading
 import types
 from unittest import mock
 
+import attrs
 import httpx
+import pydantic
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd.application import disabled_loggers
-from pragmatic_ddd.errors import ForeignEventError, SubscriptionError
-from pragmatic_ddd_app import Application, DomainEvent, Job, Router, enqueue
+from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, EventTypeError, ForeignEventError, SubscriptionError
+from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_local import InMemoryEventManager
 
@@ -230,3 +234,70 @@ def test_disabled_loggers_are_reported_once(new_app, monkeypatch, capsys, prefix
     assert capsys.readouterr().err.count(fix) == reports
     assert sum(fix in finding.fix for finding in app.diagnose()) == reports
     assert all(logging.getLogger(name).disabled for name in names)
+
+
+def test_a_collected_job_needs_the_id_of_its_aggregate():
+    class Checkout(AggregateRoot, name="beginner.checkout"):
+        pass
+
+    with pytest.raises(ForeignEventError, match=r"aggregate_id=self\.id"):
+        Checkout(id=1).collect_event(SendReceipt())
+
+
+@pytest.mark.parametrize(
+    "decorator",
+    [
+        attrs.frozen,
+        attrs.define,
+        attrs.frozen(slots=False),
+        dataclasses.dataclass(frozen=True, slots=True),
+    ],
+)
+def test_a_decorator_that_would_change_an_event_is_rejected(decorator):
+    class Priced(DomainEvent, name="beginner.priced"):
+        cents: int = 1
+        currency: str
+
+    with pytest.raises(TypeError, match="remove its decorator"):
+        decorator(Priced)
+
+
+@pytest.mark.parametrize("frozen", [True, False])
+def test_an_event_can_be_a_dataclass(new_app, frozen):
+    @dataclasses.dataclass(frozen=frozen)
+    class Priced(DomainEvent, name="beginner.priced"):
+        cents: int = 1
+
+    class Repriced(Priced, name="beginner.repriced"):
+        pass
+
+    encoding = new_app(events=[Priced, Repriced]).outbox.encoding
+    for event in (Priced(aggregate_id=1), Repriced(aggregate_id=1, cents=2)):
+        assert encoding.decode(encoding.encode(event, aggregate_type="order")) == event
+        assert event != attrs.evolve(event, aggregate_id=2)
+        with pytest.raises(AttributeError):
+            event.aggregate_id = "2"
+
+
+def test_a_pydantic_base_of_an_event_is_named(new_app):
+    class Priced(DomainEvent, pydantic.BaseModel, name="beginner.priced"):
+        pass
+
+    with pytest.raises(EventTypeError, match="remove BaseModel"):
+        new_app(events=[Priced])
+
+
+def test_an_unknown_event_suggests_its_router(new_app):
+    encoding = new_app(events=[SendReceipt]).outbox.encoding
+
+    with pytest.raises(EventSerializationError, match="routers="):
+        encoding.encode(OrderPaid(aggregate_id=1), aggregate_type="order")
+
+
+def test_a_short_grace_period_names_the_setting_that_allows_it(new_app):
+    with pytest.raises(ConfigurationError, match=r"event\.local\.longest-call"):
+        new_app(events=[OrderPaid], durable=True, settings={"outbox.grace": "5s"}).start()
+
+    settings = {"outbox.grace": "5s", "event.local.longest-call": "2s"}
+    with new_app(routers=[router_for(OrderPaid)], durable=True, settings=settings):
+        pass

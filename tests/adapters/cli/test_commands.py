@@ -386,7 +386,7 @@ def test_errors_name_what_to_change(cli, monkeypatch, store, module):
 def test_without_the_extra_the_command_says_how_to_install_it(cli, monkeypatch):
     monkeypatch.setitem(sys.modules, "typer", None)
 
-    cli("status").assert_error(2, "pip install 'pragmatic-ddd[cli]'")
+    cli("status").assert_error(2, 'pip install ".[cli]"')
 
 
 def test_a_missing_broker_library_is_a_usage_error(cli, module, monkeypatch):

@@ -71,4 +71,4 @@ def test_expected_must_be_a_list_of_events(expected):
 def test_the_plugin_imports_the_library_only_on_use_and_works_with_the_core_alone():
     done = run_program("tests.adapters.pytest_plugin.programs.assertions:use_without_extras")
 
-    assert 'pip install "pragmatic-ddd[app]"' in done.stderr.splitlines()[-1], done.stderr
+    assert 'pip install ".[app]"' in done.stderr.splitlines()[-1], done.stderr

@@ -340,7 +340,7 @@ def test_assertions_on_failures_need_durable_subscribers(app, outbox_tester):
     outbox = outbox_tester(an_app(app.engine, durable=False))
 
     for use in (lambda: outbox.dead_letters, lambda: outbox.deliver(raise_errors=False)):
-        with pytest.raises(RuntimeError, match=r"needs Application\(durable=True\)"):
+        with pytest.raises(RuntimeError, match=r"needs durable=True"):
             use()
 
 

@@ -90,7 +90,8 @@ class UnmappedAggregate:
         if not self._is_saved(has_connected=has_connected):
             raise UnitOfWorkError(
                 f"{_describe(aggregate)} is not mapped, and no repository has saved it on this "
-                f"session since its last event (its version is {aggregate.old_version}). Save or "
+                f"session since its last event (its version is {aggregate.old_version}). Map it "
+                "with map_aggregate or a declarative base. With your own repository, save or "
                 "delete it before the commit, and set aggregate.version = aggregate.new_version "
                 "after each write. Or call work.register(aggregate, repository=...)"
             )

@@ -96,6 +96,35 @@ def test_an_aggregate_that_was_never_added_is_reported(bank, caplog):
     assert "never added to the unit of work" in caplog.text
 
 
+def test_a_returned_aggregate_without_events_is_reported_unless_it_is_stored(bank, caplog):
+    def create(account_id, work):
+        return Account(id=account_id, balance=0)
+
+    def stored_with(store):
+        def command(account_id, work):
+            account = bank.execute(create, account_id)
+            store(work, account)
+            return account
+
+        return command
+
+    def merge_and_flush(work, account):
+        work.session.merge(account)
+        work.session.flush()
+
+    bank.execute(stored_with(lambda work, account: work.add(account)), 3)
+    bank.execute(stored_with(lambda work, account: work.register(account)), 4)
+    bank.execute(stored_with(lambda work, account: work.session.merge(account)), 5)
+    bank.execute(stored_with(merge_and_flush), 6)
+    bank.execute(lambda *_: [Account(id=1, version=1), PlainAccount(id=1)])
+    assert not caplog.records
+
+    bank.execute(lambda *_: Account(id=7, balance=0).deposit())
+    assert len(caplog.records) == 1
+    bank.execute(create, 8)
+    assert [record.pragmatic_ddd_code for record in caplog.records] == ["events-not-stored"] * 2
+
+
 @sync_only
 def test_methods_partials_keywords_and_session_classes_are_supported(bank):
     class OwnSession(orm.Session):
