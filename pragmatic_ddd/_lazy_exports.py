@@ -62,13 +62,12 @@ def expose_submodules(package: str) -> None:
 
 
 def _may_fake_datetime() -> bool:
-    """Return whether this may be a test that uses freezegun.
+    """Return whether the program can use freezegun.
 
     It replaces ``datetime``, and then reads every name of every module. The modules that this would
     import would keep the fake class, so the serializer would reject the real one from then on.
     """
-    is_test = any(name in sys.modules for name in ("pytest", "unittest", "freezegun"))
-    return is_test and importlib.util.find_spec("freezegun") is not None
+    return "freezegun" in sys.modules or importlib.util.find_spec("freezegun") is not None
 
 
 def _import(module: str) -> ModuleType:

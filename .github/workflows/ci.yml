@@ -52,6 +52,27 @@ jobs:
       - run: make test
       - run: make test-extended
 
+  development:
+    name: examples on ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 10
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-latest, windows-latest]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: pip install ".[app,postgresql,rabbitmq,testing]" aiosqlite
+      - run: python examples/quickstart.py
+      - run: python -m examples.demo
+      # The suite's own configuration and fixtures need Linux, so the file runs outside the clone.
+      - run: cp tests/adapters/app/runtime/test_windows.py "${{ runner.temp }}"
+      - run: python -m pytest test_windows.py
+        working-directory: ${{ runner.temp }}
+
   minimum:
     name: tests with the oldest packages
     runs-on: ubuntu-24.04

@@ -14,6 +14,7 @@ import typer
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 import pragmatic_ddd_sqlalchemy
+from pragmatic_ddd.application.loop_factory import new_event_loop
 from pragmatic_ddd.application.configuration.urls import without_credentials
 from pragmatic_ddd.application.log_lines import describe_error
 from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError
@@ -397,7 +398,8 @@ def _purge_inbox(target: Target, change: BulkChange, cutoff: dt.datetime) -> Non
     def delete(_: Advance) -> int:
         age = _age_of(cutoff, target)
         if isinstance(app.engine, AsyncEngine):
-            return asyncio.run(delete_async(age))
+            with asyncio.Runner(loop_factory=new_event_loop) as runner:
+                return runner.run(delete_async(age))
         return cast("Application[sa.Engine]", app).purge_inbox(older_than=age)
 
     inbox = next(one for one in target.tables if one.info[DDL] == "inbox_ddl")

@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd.application.loop_factory import new_event_loop
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
@@ -438,7 +439,7 @@ class OutboxTester:
         _check_not_on_loop(method)
         if self._lifecycle.loop is not None:
             return call_on(self._lifecycle.loop, greenlet_spawn(work))
-        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
             try:
                 return runner.run(greenlet_spawn(work))
             finally:  # pooled connections must not outlive their loop

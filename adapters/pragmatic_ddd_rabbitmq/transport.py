@@ -8,6 +8,7 @@ stops waiting at a deadline or when another thread wakes it.
 import contextlib
 import math
 import select
+import selectors
 import socket
 import ssl
 import struct
@@ -115,16 +116,24 @@ def _socket_to(
 
 def _tls_handshake(encrypted: ssl.SSLSocket, deadline: float) -> None:
     while True:
-        poll = select.poll()
         try:
             encrypted.do_handshake()
         except ssl.SSLWantReadError:
-            poll.register(encrypted, select.POLLIN)
+            awaited = selectors.EVENT_READ
         except ssl.SSLWantWriteError:
-            poll.register(encrypted, select.POLLOUT)
+            awaited = selectors.EVENT_WRITE
         else:
             return
-        poll.poll(seconds_left(deadline) * 1000)
+        _wait_for_any({encrypted: awaited}, seconds_left(deadline))
+
+
+def _wait_for_any(events_by_socket: dict[socket.socket, int], timeout_seconds: float) -> None:
+    # Windows lacks poll(). Elsewhere, select() rejects high descriptors, and epoll opens its own.
+    selector = selectors.PollSelector() if hasattr(select, "poll") else selectors.SelectSelector()
+    with selector:
+        for watched, events in events_by_socket.items():
+            selector.register(watched, events)
+        selector.select(timeout_seconds)
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -250,12 +259,9 @@ class FrameTransport:
         if opened is None or wake_up is None or timeout <= 0:
             return
         reader = wake_up[0]
-        poll = select.poll()
-        events = select.POLLIN | (select.POLLOUT if self._outgoing else 0)
+        events = selectors.EVENT_READ | (selectors.EVENT_WRITE if self._outgoing else 0)
         with contextlib.suppress(OSError, ValueError):  # closed meanwhile
-            poll.register(opened, events)
-            poll.register(reader, select.POLLIN)
-            poll.poll(timeout * 1000)
+            _wait_for_any({opened: events, reader: selectors.EVENT_READ}, timeout)
             while reader.recv(4096):
                 pass
 

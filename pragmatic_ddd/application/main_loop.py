@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from pragmatic_ddd.application.loop_factory import new_event_loop
 from pragmatic_ddd.application.events.handler_errors import is_from_signal
 
 T = TypeVar("T")
@@ -17,9 +18,10 @@ def run_main(coroutine: Coroutine[Any, Any, T], may_hang: Callable[[], bool] = l
     Closing the loop waits for its cancelled tasks and its executor's threads. If ``may_hang``
     returns true by then, it waits only briefly for the tasks, and not for the threads.
     """
-    runner = asyncio.Runner()
+    runner = asyncio.Runner(loop_factory=new_event_loop)
     try:
         loop = runner.get_loop()
+        asyncio.set_event_loop(loop)  # a runner with a factory leaves that to its caller
         task = loop.create_task(coroutine)
         while not task.done():
             try:
@@ -33,6 +35,7 @@ def run_main(coroutine: Coroutine[Any, Any, T], may_hang: Callable[[], bool] = l
             _close_without_waiting(runner.get_loop())
         else:
             runner.close()
+        asyncio.set_event_loop(None)
 
 
 def _close_without_waiting(loop: asyncio.AbstractEventLoop) -> None:
@@ -43,5 +46,4 @@ def _close_without_waiting(loop: asyncio.AbstractEventLoop) -> None:
         if tasks:
             loop.run_until_complete(asyncio.wait(tasks, timeout=_CLOSE_SECONDS))
     finally:
-        asyncio.set_event_loop(None)
         loop.close()

@@ -34,7 +34,7 @@ def test_a_frozen_application_imports_every_name_at_once():
     assert done.returncode == 0, done.stderr
 
 
-def test_a_test_suite_that_can_use_freezegun_imports_every_name_at_once(tmp_path):
+def test_a_program_that_can_use_freezegun_imports_every_name_at_once(tmp_path):
     (tmp_path / "freezegun.py").touch()
 
     done = run_program(f"{_PROGRAMS}:import_beside_freezegun", str(tmp_path))

@@ -24,6 +24,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd.application.loop_factory import require_selector_loops
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.threads import IDLE_SECONDS, WakeUp, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
@@ -75,6 +76,8 @@ class StorePool:
 
     def __attrs_post_init__(self) -> None:
         dialect = self.engine.dialect
+        if dialect.is_async and dialect.driver == "psycopg":
+            require_selector_loops()
         is_wanted = dialect.is_async or (self.is_separate and not is_embedded(dialect))
         self.is_separate = is_wanted and not has_single_connection(self.engine)
         reset_in_child(self._reset_after_fork)

@@ -17,6 +17,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import concurrency
 
+from pragmatic_ddd.application.loop_factory import new_event_loop
 from pragmatic_ddd.application.process import reset_in_child
 
 T = TypeVar("T")
@@ -122,7 +123,7 @@ class LoopThread:
         """The running loop."""
         with self._lock:
             if self._running is None:
-                loop = asyncio.new_event_loop()
+                loop = new_event_loop()
                 thread = threading.Thread(target=_run, args=(loop,), name=self.name, daemon=True)
                 thread.start()
                 self._running = loop, thread

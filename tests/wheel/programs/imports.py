@@ -90,6 +90,8 @@ def handle_a_job_and_an_event(url):
 
 def import_beside_freezegun(folder):
     sys.path.append(folder)
+    del sys.modules["unittest"]  # as in a script
+    assert "pytest" not in sys.modules
     for name in ("pragmatic_ddd_app", "pragmatic_ddd_sqlalchemy"):
         package = importlib.import_module(name)
         assert set(package.__all__) <= vars(package).keys()

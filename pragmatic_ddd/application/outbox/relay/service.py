@@ -7,18 +7,20 @@
 
 A worker thread runs the application while the main thread only waits for signals. Python runs
 signal handlers in the main thread between bytecode instructions, so a hanging native call there
-would block them. The main thread waits on a pipe to which each signal writes a byte, because a
+would block them. The main thread waits on a socket to which each signal writes a byte, because a
 lock or a queue would miss a signal that arrives just before the wait.
 """
 
+import contextlib
 import datetime as dt
 import logging
 import os
 import select
 import signal
+import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FrameType
 
 import attrs
@@ -102,7 +104,8 @@ class RelayService:
         default=_DEFAULT_SHUTDOWN_TIMEOUT, validator=of_type(dt.timedelta)
     )
     leave: Callable[[int], object] = os._exit
-    _pipe: tuple[int, int] = attrs.field(factory=os.pipe, init=False)
+    _reader: socket.socket = attrs.field(init=False, repr=False)
+    _writer: socket.socket = attrs.field(init=False, repr=False)
     _signal: int | None = attrs.field(default=None, init=False)
     _exit_code: int | None = attrs.field(default=None, init=False)
 
@@ -122,18 +125,29 @@ class RelayService:
         worker = threading.Thread(
             target=self._work, args=(relay,), name="outbox-relay-service", daemon=True
         )
-        with ChildSignalReset():
+        with ChildSignalReset(), self._wake_up_sockets():
             self._install_signal_handlers()
             worker.start()
             self._wait(lambda: self._signal is not None)
             if self._signal is not None and self._exit_code is None:
                 self._wait_for_shutdown(self._signal)
+            if self._exit_code is not None:
+                worker.join()  # it may be about to use its socket
         return FAILURE if self._exit_code is None else self._exit_code
 
+    @contextlib.contextmanager
+    def _wake_up_sockets(self) -> Iterator[None]:
+        """Let signals end a wait. On Windows, ``select`` does not accept a pipe."""
+        self._reader, self._writer = socket.socketpair()
+        with self._reader, self._writer:
+            self._writer.settimeout(0)
+            previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+            try:
+                yield
+            finally:
+                signal.set_wakeup_fd(previous)
+
     def _install_signal_handlers(self) -> None:
-        _, writer = self._pipe
-        os.set_blocking(writer, False)
-        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)
 
@@ -158,12 +172,11 @@ class RelayService:
 
     def _wait(self, condition: Callable[[], bool], timeout: dt.timedelta = _FOREVER) -> None:
         """Wait until the condition holds or the worker thread has ended."""
-        reader, _ = self._pipe
         end = time.monotonic() + timeout.total_seconds()
         while self._exit_code is None and not condition() and (left := end - time.monotonic()) > 0:
-            readable, _, _ = select.select([reader], [], [], min(left, _MAX_WAIT_SECONDS))
+            readable, _, _ = select.select([self._reader], [], [], min(left, _MAX_WAIT_SECONDS))
             if readable:
-                os.read(reader, 4096)
+                self._reader.recv(4096)
 
     def _work(self, relay: Callable[[], int]) -> None:
         started: list[ILifecycle] = []
@@ -179,7 +192,8 @@ class RelayService:
             _logger.exception("the relay process failed")
         is_clean = self._shut_down(started)
         self._exit_code = exit_code if is_clean else FAILURE
-        os.write(self._pipe[1], b"\0")
+        with contextlib.suppress(OSError):  # closed after the shutdown timeout
+            self._writer.send(b"\0")
 
     def _relay_until_stopped(self) -> int:
         self.application.relay.run()
