@@ -30,7 +30,7 @@ def pytest_configure(config: "pytest.Config") -> None:
 def _apply(config: "pytest.Config") -> None:
     if not config.getini(_NO_ROLES):
         return
-    from pragmatic_ddd import _test_run  # noqa: PLC0415  # other suites must not load the library
+    from pragmatic_ddd import _test_run  # other suites must not load the library
 
     restore = functools.partial(setattr, _test_run, "takes_no_roles", _test_run.takes_no_roles)
     config.add_cleanup(restore)

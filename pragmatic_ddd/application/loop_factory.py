@@ -20,7 +20,7 @@ def require_selector_loops() -> None:
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a default loop, unless a driver would reject it."""
     loop = asyncio.new_event_loop()
-    if sys.platform == "win32":  # noqa: SIM102  # type checkers skip only a plain platform check
+    if sys.platform == "win32":  # type checkers skip only a plain platform check
         if _needs_selector.is_set() and isinstance(loop, asyncio.ProactorEventLoop):
             loop.close()
             return asyncio.SelectorEventLoop()

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from pragmatic_ddd.application.loop_factory import new_event_loop
 from pragmatic_ddd.application.events.handler_errors import is_from_signal
+from pragmatic_ddd.application.loop_factory import new_event_loop
 
 T = TypeVar("T")
 

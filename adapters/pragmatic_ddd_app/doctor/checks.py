@@ -23,7 +23,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.disabled_loggers import logging_problems
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import (
     ICreatesTopics,
@@ -40,6 +39,7 @@ from pragmatic_ddd.application.diagnosis import (
     counted,
     warning,
 )
+from pragmatic_ddd.application.disabled_loggers import logging_problems
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
 from pragmatic_ddd.application.log_lines import describe_error

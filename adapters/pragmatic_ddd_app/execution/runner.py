@@ -10,13 +10,13 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import greenlet_spawn
 
-from pragmatic_ddd_app.execution.unadded import seems_forgotten, warn_if_not_stored
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError
 from pragmatic_ddd_app.execution.function import CommandFunction
 from pragmatic_ddd_app.execution.signatures import SignatureCache
 from pragmatic_ddd_app.execution.transactions import joined_transaction, kept_open, new_transaction
+from pragmatic_ddd_app.execution.unadded import seems_forgotten, warn_if_not_stored
 from pragmatic_ddd_app.handlers.context import HandlerContext
 from pragmatic_ddd_app.handlers.side_effects import watch_separate_command
 from pragmatic_ddd_app.handlers.stages import begin_work

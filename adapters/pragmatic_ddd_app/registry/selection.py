@@ -44,8 +44,7 @@ class Selection:
             )
         if subscriptions.durable is None:
             problem = (
-                "only durable subscribers can be selected: pass durable=True, and "
-                "create its tables"
+                "only durable subscribers can be selected: pass durable=True, and create its tables"
             )
         elif "consume" not in roles:
             problem = "selecting subscribers needs the consume role: add it to the roles"

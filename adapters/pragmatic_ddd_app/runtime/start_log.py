@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping, Sequence
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.disabled_loggers import report_disabled_loggers
 from pragmatic_ddd.application.arguments import may_hold_credentials
+from pragmatic_ddd.application.disabled_loggers import report_disabled_loggers
 from pragmatic_ddd.application.events import BrokerEventManager
 from pragmatic_ddd_app.declarations.recurring import RecurringEvent
 from pragmatic_ddd_app.declarations.subscription import Subscription

@@ -18,9 +18,14 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd.application import disabled_loggers
-from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, EventTypeError, ForeignEventError, SubscriptionError
+from pragmatic_ddd.errors import (
+    ConfigurationError,
+    EventSerializationError,
+    EventTypeError,
+    ForeignEventError,
+    SubscriptionError,
+)
 from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Job, Router, enqueue
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_local import InMemoryEventManager

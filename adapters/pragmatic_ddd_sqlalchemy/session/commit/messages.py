@@ -102,7 +102,8 @@ class MessageBuilder:
             self._misuse.once("unversioned-aggregate", kind).warn(
                 "%s is not mapped, and no repository has advanced its version: a missing save or a "
                 "lost update goes unnoticed, and its events keep their commit order only if each "
-                "transaction updates, deletes or locks its row. Have the repository check the "
+                "transaction updates, deletes or locks its row. Map it with map_aggregate or a "
+                "declarative base. Or, in your own repository, check the "
                 "version, and set aggregate.version = aggregate.new_version after each write",
                 kind.__qualname__,
             )

@@ -75,7 +75,9 @@ def test_the_number_of_values_decides_what_is_injected(execute, work_class):
 
 
 @pytest.mark.parametrize("has_tester", [False, True])
-def test_released_calls_keep_working(bank, execute, work_class, outbox_tester, has_tester, caplog):
+def test_released_calls_keep_working(  # noqa: C901  # one function for each form
+    *, bank, execute, work_class, outbox_tester, has_tester, caplog
+):
     bank.container.register(str, instance="key")
     cents = 1
     if has_tester:
