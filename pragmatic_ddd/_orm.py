@@ -1,7 +1,7 @@
 """What the core reads from SQLAlchemy's objects and restores in them, without importing it.
 
 This is not in the adapter, because a program may map its aggregates and use the core's units of
-work without importing that. ``docs/explanation/sqlalchemy.md`` lists the private names.
+work without importing that. The adapter's ``instrumentation`` package lists the private names.
 """
 
 # ruff: noqa: ANN401  # the objects are the application's, or SQLAlchemy's

@@ -6,12 +6,13 @@ at the commit.
 """
 
 import functools
+from collections.abc import Callable
 
 from sqlalchemy.orm import NO_KEY, ONETOMANY, AttributeEventToken
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.collections import collection_adapter
 
-from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
+from pragmatic_ddd_sqlalchemy.instrumentation.listeners import AttributeEvent, add_listener
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, loaded_members
 
@@ -22,7 +23,11 @@ _LISTED_BY_BACKREF = "pragmatic_ddd.listed_by_backref"
 def watch_backref_entries(relationship: Relationship) -> None:
     """Register the listeners on a relationship to children. Call this once for each."""
     if relationship.back_populates and relationship.direction is ONETOMANY and relationship.uselist:
-        for name, listener in (("append", _note_append), ("remove", _note_removal)):
+        listeners: dict[AttributeEvent, Callable[..., None]] = {
+            "append": _note_append,
+            "remove": _note_removal,
+        }
+        for name, listener in listeners.items():
             add_listener(
                 relationship.class_attribute,
                 name,

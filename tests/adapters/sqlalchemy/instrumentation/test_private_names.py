@@ -1,4 +1,4 @@
-"""SQLAlchemy still has the private names that the manual lists."""
+"""SQLAlchemy still has the private names that the library uses."""
 
 import fnmatch
 import re
@@ -9,15 +9,8 @@ from sqlalchemy import orm
 from sqlalchemy.ext.associationproxy import association_proxy
 from sqlalchemy.orm.collections import collection_adapter
 
+from pragmatic_ddd_sqlalchemy.instrumentation.private_names import PRIVATE_NAMES
 from tests.support.script import ROOT
-
-_PAGE = "docs/explanation/sqlalchemy.md"
-
-
-def listed_names():
-    section = (ROOT / _PAGE).read_text().split("## Private interfaces")[1].split("\n#")[0]
-    first_cells = re.findall(r"^\|(.*?)\|", section, re.MULTILINE)
-    return re.findall(r"`(.*?)`", "".join(first_cells))
 
 
 @pytest.fixture
@@ -91,11 +84,10 @@ def exists(samples, name):
 
 
 def test_sqlalchemy_has_every_listed_name(samples):
-    names = listed_names()
-    missing = [name for name in names if not exists(samples, name)]
+    missing = [name for name in PRIVATE_NAMES if not exists(samples, name)]
 
-    assert {name.partition(".")[0] for name in names} == samples.keys()
-    assert not missing, f"SQLAlchemy {sa.__version__} lacks {missing}: see their uses in {_PAGE}"
+    assert {name.partition(".")[0] for name in PRIVATE_NAMES} == samples.keys()
+    assert not missing, f"SQLAlchemy {sa.__version__} lacks {missing}: see private_names.py"
 
 
 def test_one_module_of_the_core_looks_for_the_attributes_of_sqlalchemy():

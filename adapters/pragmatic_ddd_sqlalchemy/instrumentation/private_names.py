@@ -1,0 +1,92 @@
+"""The private and undocumented names of SQLAlchemy that the library uses.
+
+They are the reason for the upper bound on its version. A test checks that the installed version has
+each of them. The core uses some too, in ``pragmatic_ddd/_orm.py``.
+
+``Base`` stands for a declarative base, and ``instance`` for a mapped object.
+"""
+
+PRIVATE_NAMES = (
+    # The core recognizes declarative classes, mapped objects and SQLAlchemy's own attributes.
+    "Base._sa_registry",
+    "instance._sa_instance_state",
+    "instance._AssociationProxy_*",
+    # They show which attributes have changed or expired. The library also writes to them: to undo a
+    # refused command, and to discard an assigned version.
+    "InstanceState.committed_state",
+    "InstanceState.expired_attributes",
+    # They give an object's identity and state without loading it.
+    "InstanceState.key",
+    "InstanceState.obj",
+    "InstanceState.class_",
+    "InstanceState.session_id",
+    "InstanceState.modified",
+    "InstanceState.expired",
+    # They compare a column's values as a flush does.
+    "InstanceState.manager",
+    "InstrumentedAttribute.impl.is_equal",
+    # It replaces a handler's stale connection without a rollback, which would discard pending
+    # objects.
+    "SessionTransaction._connections",
+    # They let a program add an object again after a query has deleted it.
+    "Session._autoflush",
+    "Session._update_impl",
+    "Session._delete_impl",
+    "Session._deleted",
+    "Session._remove_newly_deleted",
+    "SessionTransaction._deleted",
+    # They keep a listed child from being deleted as an orphan, and delete a replaced child before
+    # its replacement is inserted.
+    "InstanceState.parents",
+    "UOWTransaction.transaction",
+    "UOWTransaction.register_object",
+    # They give the columns of a relationship or a composite.
+    "RelationshipProperty.synchronize_pairs",
+    "RelationshipProperty.local_remote_pairs",
+    "CompositeProperty.props",
+    # They recognize a child that only a backref has listed, and keep it in a list that is loaded
+    # later.
+    "InstanceState.insert_order",
+    "InstanceState._pending_mutations",
+    "orm.state.PendingCollection",
+    "AttributeEventToken.parent_token",
+    "CollectionAdapter.fire_pre_remove_event",
+    # It shows which relationship a query loads, so that its flush can leave a removed child in
+    # place.
+    "Select._compile_options._current_path",
+    # It shows whether a restored object has delete listeners.
+    "Mapper.dispatch",
+    # It gives the relationship of a list, for *=.
+    "CollectionAdapter.attr.parent_token",
+    # The check for unmapped fields reads the class's own constructor, and finds related classes
+    # before the mappers are configured.
+    "ClassManager.original_init",
+    "RelationshipProperty.argument",
+    # They list a registry's mappers while a DeferredReflection class is not yet prepared.
+    "Base.registry._managers",
+    "ClassManager.is_mapped",
+    # It shows that a column is JSON on some databases, so that its changes in place are stored, and
+    # that Alembic must render the type.
+    "TypeEngine._variant_mapping",
+    # SQLite's compiler finds inexact expressions with ExactDecimalType.
+    "sql.elements.ExpressionClauseList",
+    # If zope.sqlalchemy is imported, the library reads the before_commit listeners to find the
+    # session's transaction manager.
+    "Session.dispatch",
+    # They delay a fork, discard connections after a timeout, and give the pool's limit.
+    "Pool._invoke_creator",
+    "Pool._return_conn",
+    "Pool._invalidate",
+    "Pool._max_overflow",
+    # It gives the isolation level that was passed to create_engine.
+    "Dialect._on_connect_isolation_level",
+    # They support engines from execution_options(), and sessions with several binds.
+    "Engine._proxied",
+    "Connection.dispatch",
+    "Session.__binds",  # only on SQLAlchemy 2.0
+    # They run the same code on async engines, and recognize a thread-local scoped_session.
+    "util.await_only",
+    "util.greenlet_spawn",
+    "util.concurrency.in_greenlet",
+    "util.ThreadLocalRegistry",
+)
