@@ -1,4 +1,5 @@
 import gc
+import pickle
 import uuid
 import weakref
 from decimal import Decimal
@@ -45,6 +46,18 @@ def test_an_invalid_name_is_rejected() -> None:
 
         class Wrong(AggregateRoot, name="shop order"):
             pass
+
+
+def test_a_pickle_names_its_classes_as_earlier_releases_do() -> None:
+    order = Order(id="1")
+    payment = a_payment()
+    order.collect_event(payment)
+
+    pickled = pickle.dumps(order, protocol=2)
+
+    assert b"pragmatic_ddd.domain.aggregate\n_Pending\n" in pickled
+    assert b"pragmatic_ddd.domain.aggregate\nTriggeredEvents\n" in pickled
+    assert events_of(pickle.loads(pickled)) == [payment]
 
 
 def test_events_are_collected_in_order() -> None:
