@@ -165,7 +165,9 @@ def test_a_busy_worker_wakes_an_idle_one(new_engine, received, monkeypatch, sett
         return claim_pending(store, **arguments) if store is busy.store else []
 
     monkeypatch.setattr(SqlAlchemyOutboxStore, "claim_pending", claim_only_in_busy)
-    monkeypatch.setattr(Copier, "is_available", lambda copier: copier.outbox.engine is busy.engine)
+    monkeypatch.setattr(
+        Copier, "is_available", lambda copier: copier.outbox.transactions.engine is busy.engine
+    )
     with busy, contextlib.ExitStack() as stack:
         stack.callback(may_finish.set)
         await_probe(received)
