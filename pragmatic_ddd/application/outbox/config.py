@@ -86,6 +86,7 @@ class OutboxRelayConfig:
         batch_size: The maximum number of messages claimed in one round.
         batch_bytes: A batch takes no further message once its payloads reach this size.
         max_attempts: The number of counted attempts after which a message is marked FAILED.
+            For the attempts of a durable subscriber, pass ``retry=`` to it instead.
         lease: How long a claim lasts. Must exceed the event manager's ``longest_call`` by more
             than 2 s.
         send_timeout: How long one send may delay other aggregates. After that it is logged and

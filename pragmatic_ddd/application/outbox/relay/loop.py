@@ -22,6 +22,7 @@ from typing import Self
 import attrs
 
 from pragmatic_ddd.application.arguments import check_type, implements, of_type, offers
+from pragmatic_ddd.application.disabled_loggers import report_disabled_loggers
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.metrics import NoMetrics, report_round
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
@@ -320,6 +321,7 @@ class OutboxRelay:
     def _check_subscribers_once(self) -> None:
         if self._is_subscriber_check_due:
             self._is_subscriber_check_due = False
+            report_disabled_loggers()
             warn_of_no_subscribers(self.store, self.publisher)
 
     def _run_rounds(self) -> None:

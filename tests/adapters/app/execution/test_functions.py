@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from pragmatic_ddd.errors import ConcurrencyError, ConfigurationError
 from pragmatic_ddd_app import AggregateRoot, AsyncUnitOfWork, MessageContext
+from pragmatic_ddd_app.execution import unadded
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from tests.adapters.app.execution.bank import (
     Account,
@@ -97,6 +98,8 @@ def test_an_aggregate_that_was_never_added_is_reported(bank, caplog):
 
 
 def test_a_returned_aggregate_without_events_is_reported_unless_it_is_stored(bank, caplog):
+    unadded._misuse.logged_at.clear()
+
     def create(account_id, work):
         return Account(id=account_id, balance=0)
 
