@@ -1,7 +1,13 @@
 """What an operator reaches through an application, which need not be running."""
 
+import datetime as dt
+import functools
+from collections.abc import Coroutine
+from typing import Any
+
 import attrs
 import sqlalchemy as sa
+from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import (
@@ -116,6 +122,10 @@ class Administration:
         if (durable := self.subscriptions.durable) is not None:
             return durable.timers
         return TimerRows(self.subscribers().tables, self.wiring.store)
+
+    def purge_inbox(self, older_than: dt.timedelta) -> int | Coroutine[Any, Any, int]:
+        purge = functools.partial(self.subscriptions.purge_inbox, older_than)
+        return purge() if self.wiring.async_engine is None else greenlet_spawn(purge)
 
     def create_topics(self, options: TopicOptions) -> list[SetupResult]:
         messaging, store = self.wiring.messaging, self.wiring.store

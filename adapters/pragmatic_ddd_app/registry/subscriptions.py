@@ -22,6 +22,7 @@ from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, IS
 from pragmatic_ddd_app.declarations.broadcast_order import broadcast_warnings
 from pragmatic_ddd_app.declarations.cron_jobs import CronDeclaration
 from pragmatic_ddd_app.declarations.dependency_warnings import dependency_warnings
+from pragmatic_ddd_app.declarations.recurring import EventSource, Missed
 from pragmatic_ddd_app.declarations.sagas import SagaDeclaration
 from pragmatic_ddd_app.declarations.subscription import Subscription, subscribed_names
 from pragmatic_ddd_app.handlers.context import HandlerContext, name_in
@@ -178,6 +179,22 @@ class Subscriptions:
         takes_all = len(new.event_types) == len(messaging.events)
         if self.durable is not None and new.saga is None and not takes_all:
             self.durable.timers.subscribed |= dict.fromkeys(subscribed_names([new]), new.name)
+
+    def add_recurring(
+        self,
+        name: str,
+        cron: str,
+        timezone: str,
+        event: EventSource,
+        missed: Missed,
+        *,
+        is_running: bool,
+    ) -> None:
+        """See ``Application.recurring``."""
+        if (durable := self.durable) is None or is_running:
+            fix = "declare it before the start" if durable else "pass durable=True"
+            raise ConfigurationError([f"recurring event {name!r}: {fix}"])
+        durable.add_recurring(name, cron, timezone, event, missed)
 
     def prepare_for(self, declared: Subscription | SagaDeclaration | CronDeclaration) -> None:
         """Add the tables and the SQLAlchemy listeners that a subscriber's options need."""

@@ -5,7 +5,7 @@ import datetime as dt
 import functools
 import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
 from typing import Self
 
 import attrs
@@ -13,16 +13,18 @@ import attrs
 from pragmatic_ddd import _test_run
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.health import ComponentHealth, HealthReport
+from pragmatic_ddd.application.main_loop import run_main
 from pragmatic_ddd.application.outbox.relay.service import RelayApplication
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
+from pragmatic_ddd.application.signals import ChildSignalReset
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd.ports import ILifecycle
+from pragmatic_ddd.ports import IEventManager, ILifecycle
 from pragmatic_ddd_app.registry.selection import ALL_SUBSCRIBERS, Selection
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 from pragmatic_ddd_app.runtime.forced_exit import ForcedExit
 from pragmatic_ddd_app.runtime.process import Runtime
 from pragmatic_ddd_app.runtime.stop_signals import StopSignals
-from pragmatic_ddd_app.runtime.waiting import IEventWaiter, PollingEventWaiter
+from pragmatic_ddd_app.runtime.waiting import IEventWaiter, PollingEventWaiter, awaited_events
 from pragmatic_ddd_app.wiring.arguments import checked_roles
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.connections.application_loop import application_loop_of
@@ -75,6 +77,12 @@ class Lifecycle:
     def has_open_blocks(self) -> bool:
         """Whether it has been started and not shut down, even if it waits for ``resume``."""
         return self._open_blocks > 0
+
+    @property
+    def event_manager(self) -> IEventManager:
+        if self.runtime is None:
+            raise RuntimeError("the event manager exists once the application has started")
+        return self.runtime.manager
 
     def has_unfinished_calls(self) -> bool:
         """Return whether a durable handler of the latest start is still running."""
@@ -163,6 +171,18 @@ class Lifecycle:
             self.subscriptions.loop = None
             await self.dispose_engine()
 
+    def run(
+        self,
+        new_lifespan: Callable[[], AbstractAsyncContextManager[None]],
+        health_server: AbstractContextManager[Callable[[], None]],
+    ) -> None:
+        """Call ``run_until_signal`` on a new event loop."""
+        if running_loop() is not None:
+            raise RuntimeError("run() starts an event loop: in a coroutine, use `async with app`")
+        with ChildSignalReset(), health_server as serve:
+            main = self.run_until_signal(new_lifespan(), serve)
+            run_main(main, self.may_hang_at_exit)
+
     async def run_until_signal(
         self, lifespan: AbstractAsyncContextManager[None], on_start: Callable[[], None]
     ) -> None:
@@ -211,6 +231,24 @@ class Lifecycle:
                 "this would block the event loop: use await asyncio.to_thread(app.wait_until_idle)"
             )
         return self._wait(timeout)
+
+    def wait_until_handled(self, events: object, subscriber: str, timeout: dt.timedelta) -> None:
+        awaited = awaited_events(self.subscriptions, events, subscriber, timeout)
+        if running_loop() is not None:
+            raise RuntimeError(
+                "this would block the event loop: use await app.wait_until_handled_async(...)"
+            )
+        if awaited:
+            self.waiter.wait(awaited, timeout)
+
+    async def wait_until_handled_async(
+        self,
+        events: object,
+        subscriber: str,
+        timeout: dt.timedelta,  # noqa: ASYNC109  # its error has the reason
+    ) -> None:
+        if awaited := awaited_events(self.subscriptions, events, subscriber, timeout):
+            await self.waiter.wait_async(awaited, timeout)
 
     def relay_application(self) -> RelayApplication:
         roles = frozenset(["relay"] if self.wiring.messaging.has_broker else ["relay", "consume"])
