@@ -7,8 +7,8 @@ from sqlalchemy.orm import InstanceState, Session
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.aggregate import pending_state
 from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd.domain.pending import pending_state
 
 _misuse = MisuseLog(__name__)
 
