@@ -2,7 +2,8 @@
 
 The Python blocks of a page form one program. A `text` block directly after a Python block is its
 expected output, in which `...` matches anything. A block after `<!-- needs: rocketmq -->` runs only
-with that service, and a block after `<!-- not run -->` never runs.
+with that service, and a block after `<!-- not run -->` never runs. With
+`<!-- imports from: examples/fastapi_service -->`, a page can import the packages in that folder.
 
 A page fails if its code logs a warning or an error. A page that shows a failure on purpose declares
 each message with a comment such as `<!-- logs: subscriber packing ... will retry -->`.
@@ -23,6 +24,8 @@ import attrs
 _FENCE = re.compile(r"^```(?P<kind>\S*)[^\n]*\n(?P<body>.*?)^```$", re.MULTILINE | re.DOTALL)
 _COMMENT = re.compile(r"<!-- (needs: (?P<service>[\w-]+)|not run) -->\s*$")
 _DECLARED_LOG = re.compile(r"<!-- logs: (.+?) -->")
+_IMPORT_FOLDER = re.compile(r"<!-- imports from: (\S+) -->")
+_ROOT = Path(__file__).parents[2]
 
 UNEXPECTED_WARNING = "unexpected warning"
 
@@ -89,7 +92,9 @@ def run(page: Path, services: frozenset[str]) -> None:
         AssertionError: A block printed something other than the documented output, or the page
             logged a warning that it does not declare.
     """
-    unexpected = _watch_warnings(_DECLARED_LOG.findall(page.read_text(encoding="utf-8")))
+    text = page.read_text(encoding="utf-8")
+    unexpected = _watch_warnings(_DECLARED_LOG.findall(text))
+    sys.path.extend(str(_ROOT / folder) for folder in _IMPORT_FOLDER.findall(text))
     module = sys.modules["page"] = ModuleType("page")  # type hints are looked up in it
     for block in python_blocks(page):
         if block.is_run and (block.service is None or block.service in services):

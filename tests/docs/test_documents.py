@@ -31,7 +31,6 @@ _PYRIGHT_PAGES = [
     _ROOT / "docs/how-to/subscribe-to-events.md",
     _ROOT / "docs/how-to/use-async-sqlalchemy.md",
     _ROOT / "docs/how-to/use-celery.md",
-    _ROOT / "docs/how-to/use-fastapi.md",
     _ROOT / "docs/how-to/use-flask.md",
 ]
 

@@ -1,0 +1,28 @@
+"""Wires the service for the web server and the worker. Importing it opens no connection."""
+
+import punq
+import sqlalchemy as sa
+from pragmatic_ddd_app import Application
+
+from shop.domain import Base, OrderEvent
+from shop.handlers import router
+from shop.mailer import Mailer
+from shop.settings import load_settings
+
+settings = load_settings()
+metadata = Base.metadata  # the application adds the library's tables
+
+container = punq.Container()
+container.register(Mailer)
+
+app = Application.service(
+    "shop",
+    sa.create_engine(settings.database_url, pool_pre_ping=True),
+    metadata=metadata,
+    events=[OrderEvent],  # includes its subclasses, even those without a subscriber
+    routers=[router],
+    container=container,
+    broker=settings.broker_url,
+    topic=settings.topic,
+    roles=settings.roles,
+)
