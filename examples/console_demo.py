@@ -137,6 +137,8 @@ async def prepare(app: Application[AsyncEngine]) -> None:
     app.subscriber("customers", depends_on=["payments"])(pay)
     add_failures(app)
     async with app.engine.begin() as connection:
+        # In WAL mode, the console's queries and the traffic do not block each other.
+        await connection.exec_driver_sql("PRAGMA journal_mode = WAL")
         await connection.run_sync(metadata.create_all)
     await add_history(app)
     await app.engine.dispose()  # the next event loop opens its own connections
@@ -156,7 +158,7 @@ async def take_orders(
 
 
 def main(folder: Path, port: int) -> None:
-    app = create_app(Settings(database_url=f"sqlite+aiosqlite:///{folder}/shop.db"))
+    app = create_app(Settings(database_url=f"sqlite+aiosqlite:///{folder}/shop.db?timeout=30"))
     asyncio.run(prepare(app))
     started, stop = threading.Event(), threading.Event()
     traffic = threading.Thread(target=asyncio.run, args=[take_orders(app, started, stop)])

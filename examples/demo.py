@@ -20,6 +20,14 @@ from pragmatic_ddd_app import Application, AsyncUnitOfWork, DomainEvent, Retry
 TEACUPS = OrderedItem(sku="teacup", quantity=2, unit_price=Money.of("12.50 EUR"))
 
 
+async def place_and_submit(
+    order_id: str, address: str, pay_within: dt.timedelta, work: AsyncUnitOfWork
+) -> None:
+    order = Order.place(order_id, "customer-1", [TEACUPS])
+    order.submit(address, pay_within)
+    work.add(order)
+
+
 @attrs.define
 class Shop:
     """Plays the customers, and the bank that pays out refunds."""
@@ -30,12 +38,8 @@ class Shop:
     paid_out: list[str] = attrs.field(factory=list)
 
     async def order(self, order_id: str, address: str, seconds_to_pay: int = 1800) -> None:
-        async def place_and_submit(new_id: str, work: AsyncUnitOfWork) -> None:
-            order = Order.place(new_id, "customer-1", [TEACUPS])
-            order.submit(address, dt.timedelta(seconds=seconds_to_pay))
-            work.add(order)
-
-        await self.app.execute(place_and_submit, order_id)
+        pay_within = dt.timedelta(seconds=seconds_to_pay)
+        await self.app.execute(place_and_submit, order_id, address, pay_within)
         await self.idle()
 
     async def pay(self, order_id: str) -> None:
@@ -55,7 +59,7 @@ class Shop:
         async with self.app.unit_of_work() as work:
             assert (await work.get(Order, order_id)).status == order
             assert (await work.get(Payment, order_id)).status == payment
-        for event in sorted(self.events, key=lambda one: one.occurred_at):
+        for event in sorted(self.events, key=lambda event: event.occurred_at):
             print(f"   {order_id}  {event.event_type}  {getattr(event, 'reason', '')}".rstrip())
         self.events.clear()
         print(f"   => order {order}, payment {payment}\n")

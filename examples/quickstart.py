@@ -4,7 +4,6 @@ In a clone, run pip install ".[app]", then run this file with python.
 """
 
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
 
 import sqlalchemy as sa
@@ -49,14 +48,8 @@ class Order(Base, Versioned, AggregateRoot, name="shop.order"):
         return self.total_cents > 0
 
 
-@dataclass(frozen=True)
-class PlaceOrder:
-    order_id: str
-    total_cents: int
-
-
-def place_order(command: PlaceOrder, work: IUnitOfWork) -> None:
-    work.add(Order.place(command.order_id, command.total_cents))
+def place_order(order_id: str, total_cents: int, work: IUnitOfWork) -> None:
+    work.add(Order.place(order_id, total_cents))
 
 
 def pay_order(order_id: str, work: IUnitOfWork) -> None:
@@ -84,7 +77,7 @@ def main(folder: Path) -> None:
 
     with app:
         # Each command stores the order and its event in one transaction.
-        app.execute(place_order, PlaceOrder("order-1", total_cents=42_00))
+        app.execute(place_order, "order-1", 42_00)
         app.execute(pay_order, "order-1")
         # Events are published in the background. Wait only to print their final status.
         app.wait_until_idle()

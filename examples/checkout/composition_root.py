@@ -26,17 +26,14 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
     has_one_writer = settings.database_url.startswith("sqlite")
     pool = {} if has_one_writer else {"pool_size": 12}  # eight handlers, and some requests
     app = Application.service(
-        "shop",
+        settings.application_name,
         create_async_engine(settings.database_url, **pool),
         metadata=metadata,
-        events=[*contracts.EVENTS, *domain.EVENTS, domain.PaymentOverdue],
+        events=[contracts.ContractEvent, domain.OrderEvent, domain.PaymentOverdue],
         broker=settings.broker_url,
         topic=settings.topic if settings.broker_url else None,
-        # Without a broker, the services share one outbox, so they must share their group too.
-        group=f"{settings.topic}-{settings.service}" if settings.broker_url else "shop",
         roles=settings.roles,
         container=container,
-        prepare_sqlite=True,  # in WAL mode, the readers of one process do not block the others
         routers=[router for name, router in ROUTERS.items() if settings.runs(name)],
     )
     if settings.runs("orders"):

@@ -2,7 +2,7 @@
 
 from sqlalchemy.orm import DeclarativeBase
 
-from pragmatic_ddd_sqlalchemy import durable_tables, inbox_table, outbox_table, watermark_table
+from pragmatic_ddd_sqlalchemy import define_tables
 
 
 class Base(DeclarativeBase):
@@ -12,7 +12,4 @@ class Base(DeclarativeBase):
 metadata = Base.metadata
 
 # Application would add these too, but Alembic reads the metadata without creating one.
-outbox_message = outbox_table(metadata)
-durable_tables(metadata)
-inbox_table(metadata)
-watermark_table(metadata)
+define_tables(metadata)

@@ -30,6 +30,12 @@ class Settings:
     payment_timeout: dt.timedelta = dt.timedelta(minutes=30)
     roles: str = "write,relay,consume"
 
+    @property
+    def application_name(self) -> str:
+        """The name, which is also the consumer group."""
+        # Without a broker, the services share one outbox, so they are one application.
+        return f"{self.topic}-{self.service}" if self.broker_url else "shop"
+
     def runs(self, service: str) -> bool:
         return self.service in ("all", service)
 

@@ -21,7 +21,8 @@ class Shipment(Base, Versioned, AggregateRoot, name="shop.shipment"):
             # A business outcome is an event. An exception would be retried.
             self.collect_event(ShipmentRejected(aggregate_id=self.id, reason="undeliverable"))
         else:
-            self.tracking_code = code = f"TRK-{self.id}"
+            code = f"TRK-{self.id}"
+            self.tracking_code = code
             self.collect_event(ShipmentDispatched(aggregate_id=self.id, tracking_code=code))
 
 

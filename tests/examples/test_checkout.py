@@ -12,7 +12,7 @@ import sqlalchemy as sa
 
 from examples.checkout.api import create_api
 from examples.checkout.composition_root import create_app
-from examples.checkout.database import outbox_message
+from examples.checkout.database import metadata
 from examples.checkout.orders.domain import Order
 from examples.checkout.orders.infrastructure.order_repository import SqlAlchemyOrderRepository
 from examples.checkout.orders.infrastructure.tables import shop_checkout
@@ -33,6 +33,8 @@ from examples.checkout.tests.test_checkout import *  # noqa: E402, F403
 from examples.checkout.tests.test_contracts import *  # noqa: E402, F403
 from examples.checkout.tests.test_migrations import *  # noqa: E402, F403
 from examples.checkout.tests.test_saga import *  # noqa: E402, F403
+
+outbox_message = metadata.tables["outbox_message"]
 
 _DRIVERS = {
     "sqlite": "sqlite+aiosqlite",

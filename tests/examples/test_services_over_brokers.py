@@ -61,7 +61,8 @@ def test_paid_orders_are_shipped(name: str | None, tmp_path: Path) -> None:
         processes = []
         for service, file in files.items():
             metadata.create_all(sa.create_engine(f"sqlite:///{file}", poolclass=sa.NullPool))
-            own = {"SHOP_SERVICE": service, "SHOP_DATABASE_URL": f"sqlite+aiosqlite:///{file}"}
+            url = f"sqlite+aiosqlite:///{file}?timeout=30"  # for locks on a loaded machine
+            own = {"SHOP_SERVICE": service, "SHOP_DATABASE_URL": url}
             process = running(command_for(service, name), shared | own, tmp_path / f"{service}.log")
             processes.append(stack.enter_context(process))
         deadline = time.monotonic() + TIMEOUT_SECONDS

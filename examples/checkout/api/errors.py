@@ -24,7 +24,7 @@ STATUS_OF: dict[type[Exception], HTTPStatus] = {
 async def error_response(_request: Request, error: Exception) -> JSONResponse:
     status = next(status for kind, status in STATUS_OF.items() if isinstance(error, kind))
     errors = error.errors if isinstance(error, BrokenRuleAggregateError) else [error]
-    return JSONResponse({"detail": [_detail(one) for one in errors]}, status)
+    return JSONResponse({"detail": [_detail(cause) for cause in errors]}, status)
 
 
 def _detail(error: Exception) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Query
+from fastapi import APIRouter, HTTPException, Query
 
 from examples.checkout.api.dependencies import App
 from examples.checkout.api.schemas import (
@@ -19,6 +19,7 @@ from examples.checkout.orders.application.order_list import summary_of
 from examples.checkout.orders.domain import Order
 from examples.checkout.orders.infrastructure.order_list import SqlAlchemyOrderList
 from pragmatic_ddd.ports import PageRequest
+from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 
 router = APIRouter()
 
@@ -26,8 +27,15 @@ router = APIRouter()
 @router.post("/orders", status_code=201)
 async def place_order(body: NewOrder, app: App) -> OrderView:
     items = tuple(item.to_domain() for item in body.items)
-    command = commands.PlaceOrder(customer_id=body.customer_id, items=items)
-    return _view(await app.execute(commands.place_order, command))
+    try:
+        return _view(await app.execute(commands.place_order, body.id, body.customer_id, items))
+    except RefusedByDatabaseError as error:
+        # The primary key rejects a repeated request, even a concurrent one.
+        async with app.session() as session:
+            if await session.get(Order, body.id) is None:
+                raise
+        detail = {"type": "shop.order.already-placed", "msg": "the order is already placed"}
+        raise HTTPException(409, [detail]) from error
 
 
 @router.get("/orders/{order_id}")
@@ -38,20 +46,17 @@ async def get_order(order_id: Id, app: App) -> OrderView:
 
 @router.post("/orders/{order_id}/lines")
 async def add_line(order_id: Id, body: Item, app: App) -> OrderView:
-    command = commands.AddLine(order_id=order_id, item=body.to_domain())
-    return _view(await app.execute(commands.add_line, command))
+    return _view(await app.execute(commands.add_line, order_id, body.to_domain()))
 
 
 @router.post("/orders/{order_id}/checkout")
 async def submit(order_id: Id, body: Destination, app: App) -> OrderView:
-    command = commands.SubmitOrder(order_id=order_id, address=body.address)
-    return _view(await app.execute(commands.submit_order, command))
+    return _view(await app.execute(commands.submit_order, order_id, body.address))
 
 
 @router.post("/orders/{order_id}/cancellation")
 async def cancel(order_id: Id, body: Cancellation, app: App) -> OrderView:
-    command = commands.CancelOrder(order_id=order_id, reason=body.reason)
-    return _view(await app.execute(commands.cancel_order, command))
+    return _view(await app.execute(commands.cancel_order, order_id, body.reason))
 
 
 @router.delete("/customers/{customer_id}")
@@ -66,7 +71,7 @@ async def list_orders(
     page: Annotated[int, Query(ge=1, le=10_000)] = 1,
     size: Annotated[int, Query(ge=1, le=100)] = 20,
 ) -> OrderPage:
-    """List a customer's orders, newest first. The latest changes may not appear yet."""
+    """List a customer's orders by descending id. The latest changes may not appear yet."""
     request = PageRequest(number=page, size=size)
     async with app.engine.connect() as connection:
         found = await connection.run_sync(

@@ -23,6 +23,7 @@ class Item(BaseModel):
 
 
 class NewOrder(BaseModel):
+    id: Id  # the client chooses it, so that it can repeat the request
     customer_id: Id
     items: list[Item]
 

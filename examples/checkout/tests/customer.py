@@ -2,11 +2,14 @@
 
 from fastapi.testclient import TestClient
 
+from pragmatic_ddd.domain import uuid7_text
+
 CUP = {"sku": "cup", "quantity": 2, "unit_price": "12.50", "currency": "EUR"}
 
 
 def place(client: TestClient, customer_id: str = "ann") -> str:
-    response = client.post("/orders", json={"customer_id": customer_id, "items": [CUP]})
+    order = {"id": uuid7_text(), "customer_id": customer_id, "items": [CUP]}
+    response = client.post("/orders", json=order)
     assert response.status_code == 201
     return str(response.json()["id"])
 

@@ -6,6 +6,7 @@ from fastapi.testclient import TestClient
 
 from examples.checkout.orders.domain import (
     Money,
+    OrderCancelled,
     OrderedItem,
     OrderLineAdded,
     OrderPlaced,
@@ -40,6 +41,16 @@ def test_each_change_commits_its_event(client: TestClient, outbox: OutboxTester)
     )
 
 
+def test_repeated_request_places_no_second_order(client: TestClient, outbox: OutboxTester) -> None:
+    order = place(client)
+
+    response = client.post("/orders", json={"id": order, "customer_id": "ann", "items": [CUP]})
+
+    assert response.status_code == 409
+    assert error_types(response.json()) == ["shop.order.already-placed"]
+    assert [type(event) for event in outbox.committed()] == [OrderPlaced]
+
+
 def test_unknown_order_is_not_found(client: TestClient) -> None:
     assert client.get("/orders/unknown").status_code == 404
     assert client.post("/orders/unknown/lines", json=CUP).status_code == 404
@@ -57,7 +68,7 @@ def test_submitted_order_cannot_be_changed(client: TestClient, outbox: OutboxTes
 
 def test_invalid_order_reports_every_error(client: TestClient, outbox: OutboxTester) -> None:
     def errors(*items: object) -> list[str]:
-        response = client.post("/orders", json={"customer_id": "ann", "items": items})
+        response = client.post("/orders", json={"id": "o-1", "customer_id": "ann", "items": items})
         assert response.status_code == 422
         return error_types(response.json())
 
@@ -101,7 +112,5 @@ def test_closing_an_account_cancels_open_orders(client: TestClient, outbox: Outb
 
     assert client.delete("/customers/ann").json() == {"cancelled_orders": 2}
 
-    assert {(event.aggregate_id, event.operation_code) for event in outbox.committed()[-2:]} == {
-        (first, "shop.order.close-account"),
-        (second, "shop.order.close-account"),
-    }
+    cancellations = [event for event in outbox.committed() if isinstance(event, OrderCancelled)]
+    assert {event.aggregate_id for event in cancellations} == {first, second}

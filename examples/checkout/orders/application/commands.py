@@ -1,14 +1,14 @@
-"""Commands and their functions. ``app.execute`` runs each in one transaction.
+"""The commands. ``app.execute`` runs each in one transaction.
 
 They contain no event code: the aggregate collects events, and the outbox stores and sends them.
 """
 
 import datetime as dt
+from collections.abc import Sequence
 
 import attrs
 
 from examples.checkout.orders.domain import IOrderRepository, Order, OrderedItem
-from pragmatic_ddd.domain import uuid7_text
 
 
 @attrs.frozen
@@ -18,53 +18,29 @@ class PaymentTerms:
     timeout: dt.timedelta
 
 
-@attrs.frozen(kw_only=True)
-class PlaceOrder:
-    customer_id: str
-    items: tuple[OrderedItem, ...]
-
-
-async def place_order(command: PlaceOrder, orders: IOrderRepository) -> Order:
-    order = Order.place(uuid7_text(), command.customer_id, command.items)
+async def place_order(order_id: str, customer_id: str, items: Sequence[OrderedItem], orders: IOrderRepository) -> Order:
+    order = Order.place(order_id, customer_id, items)
     orders.add(order)
     return order
 
 
-@attrs.frozen(kw_only=True)
-class AddLine:
-    order_id: str
-    item: OrderedItem
-
-
-async def add_line(command: AddLine, orders: IOrderRepository) -> Order:
-    order = await orders.get(command.order_id)
-    order.add_line(command.item)
+async def add_line(order_id: str, item: OrderedItem, orders: IOrderRepository) -> Order:
+    order = await orders.get(order_id)
+    order.add_line(item)
     return order
-
-
-@attrs.frozen(kw_only=True)
-class SubmitOrder:
-    order_id: str
-    address: str
 
 
 async def submit_order(
-    command: SubmitOrder, orders: IOrderRepository, terms: PaymentTerms
+    order_id: str, address: str, orders: IOrderRepository, terms: PaymentTerms
 ) -> Order:
-    order = await orders.get(command.order_id)
-    order.submit(command.address, terms.timeout)
+    order = await orders.get(order_id)
+    order.submit(address, terms.timeout)
     return order
 
 
-@attrs.frozen(kw_only=True)
-class CancelOrder:
-    order_id: str
-    reason: str
-
-
-async def cancel_order(command: CancelOrder, orders: IOrderRepository) -> Order:
-    order = await orders.get(command.order_id)
-    order.cancel(command.reason)
+async def cancel_order(order_id: str, reason: str, orders: IOrderRepository) -> Order:
+    order = await orders.get(order_id)
+    order.cancel(reason)
     return order
 
 
@@ -72,5 +48,5 @@ async def close_account(customer_id: str, orders: IOrderRepository) -> int:
     """Cancel the customer's open orders atomically and return their count."""
     open_orders = await orders.open_of(customer_id)
     for order in open_orders:
-        order.cancel_with_account()
+        order.cancel("the account was closed")
     return len(open_orders)

@@ -13,14 +13,10 @@ from examples.checkout.orders.domain.order_events import (
     OrderSubmitted,
 )
 from examples.checkout.orders.domain.order_line import OrderLine
-from examples.checkout.orders.domain.order_operations import OrderOperations
 from examples.checkout.orders.domain.order_repository import IOrderRepository
 from examples.checkout.orders.domain.order_status import OrderStatus, OrderStatusError
 
-EVENTS = (OrderPlaced, OrderLineAdded, OrderSubmitted, OrderShipped, OrderCancelled)
-
 __all__ = [
-    "EVENTS",
     "Checkout",
     "CurrencyMismatchError",
     "IOrderRepository",
@@ -30,7 +26,6 @@ __all__ = [
     "OrderEvent",
     "OrderLine",
     "OrderLineAdded",
-    "OrderOperations",
     "OrderPlaced",
     "OrderShipped",
     "OrderStatus",

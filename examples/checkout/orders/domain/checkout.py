@@ -32,7 +32,8 @@ class Checkout(Saga, name="shop.checkout"):
     @starts_with(order_id)
     def submitted(self, event: OrderSubmitted) -> None:
         self.address = event.address
-        amount, currency = event.total.amount, event.total.currency
+        amount = event.total.amount
+        currency = event.total.currency
         self.collect_event(PaymentRequested(aggregate_id=self.id, amount=amount, currency=currency))
         overdue = PaymentOverdue(aggregate_id=self.id)
         self.schedule_event(overdue, name="payment", after=event.pay_within)

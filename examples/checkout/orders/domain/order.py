@@ -20,15 +20,13 @@ from examples.checkout.orders.domain.order_events import (
     OrderSubmitted,
 )
 from examples.checkout.orders.domain.order_line import OrderLine
-from examples.checkout.orders.domain.order_operations import OrderOperations
 from examples.checkout.orders.domain.order_status import OrderStatus, OrderStatusError
 from pragmatic_ddd import AggregateRoot, check_invariants, invariant
-from pragmatic_ddd.domain import EntityOperation
 
 MOST_PIECES = 100
 
 
-class Order(AggregateRoot, name="shop.order", operations=OrderOperations):
+class Order(AggregateRoot, name="shop.order"):
     id: str
     customer_id: str
     status: OrderStatus = OrderStatus.PLACED
@@ -39,7 +37,6 @@ class Order(AggregateRoot, name="shop.order", operations=OrderOperations):
         lines = [OrderLine.of(item) for item in items]
         order = cls(id=order_id, customer_id=customer_id, lines=lines)
         check_invariants(order)  # before the commit does, because only valid lines have a total
-        order.record_operation(OrderOperations.PLACE)
         order.collect_event(
             OrderPlaced(
                 aggregate_id=order.id,
@@ -72,14 +69,14 @@ class Order(AggregateRoot, name="shop.order", operations=OrderOperations):
         return len({line.unit_price.currency for line in self.lines}) <= 1
 
     def add_line(self, item: OrderedItem) -> None:
-        self._begin(OrderOperations.ADD_LINE, requires=OrderStatus.PLACED)
+        self._require(OrderStatus.PLACED)
         self.lines.append(OrderLine.of(item))
         check_invariants(self)  # as in place()
         self.collect_event(OrderLineAdded(aggregate_id=self.id, item=item, total=self.total))
 
     def submit(self, address: str, pay_within: dt.timedelta) -> None:
         """Start the checkout, which ends with ``ship`` or ``abort``."""
-        self._begin(OrderOperations.SUBMIT, requires=OrderStatus.PLACED)
+        self._require(OrderStatus.PLACED)
         self.status = OrderStatus.SUBMITTED
         self.collect_event(
             OrderSubmitted(
@@ -88,26 +85,21 @@ class Order(AggregateRoot, name="shop.order", operations=OrderOperations):
         )
 
     def ship(self, tracking_code: str) -> None:
-        self._begin(OrderOperations.SHIP, requires=OrderStatus.SUBMITTED)
+        self._require(OrderStatus.SUBMITTED)
         self.status = OrderStatus.SHIPPED
         self.collect_event(OrderShipped(aggregate_id=self.id, tracking_code=tracking_code))
 
     def abort(self, reason: str) -> None:
-        self._begin(OrderOperations.ABORT, requires=OrderStatus.SUBMITTED)
+        self._require(OrderStatus.SUBMITTED)
         self._cancel(reason)
 
     def cancel(self, reason: str) -> None:
-        self._begin(OrderOperations.CANCEL, requires=OrderStatus.PLACED)
+        self._require(OrderStatus.PLACED)
         self._cancel(reason)
 
-    def cancel_with_account(self) -> None:
-        self._begin(OrderOperations.CLOSE_ACCOUNT, requires=OrderStatus.PLACED)
-        self._cancel("the account was closed")
-
-    def _begin(self, operation: EntityOperation, *, requires: OrderStatus) -> None:
-        if self.status is not requires:
+    def _require(self, status: OrderStatus) -> None:
+        if self.status is not status:
             raise OrderStatusError(self.status)
-        self.record_operation(operation)  # the cause of the event that follows
 
     def _cancel(self, reason: str) -> None:
         self.status = OrderStatus.CANCELLED

@@ -20,4 +20,4 @@ class IOrderRepository(Protocol):
 
     @abstractmethod
     async def open_of(self, customer_id: str) -> Sequence[Order]:
-        """Return the orders of a customer that can still be cancelled, oldest first."""
+        """Return the orders of a customer that can still be cancelled, sorted by id."""

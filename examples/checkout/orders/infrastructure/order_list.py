@@ -10,7 +10,8 @@ from examples.checkout.orders.infrastructure.tables import order_list
 from pragmatic_ddd.ports import PageRequest, PageResult
 from pragmatic_ddd_sqlalchemy import Keyset, OrderedQuery, SqlAlchemyProjectionMaterializer
 
-_NEWEST_FIRST = OrderedQuery(
+# The newest order comes first if clients choose ids that sort by time, such as UUIDv7.
+_BY_DESCENDING_ID = OrderedQuery(
     sa.select(*(order_list.c[field] for field in attrs.fields_dict(OrderSummary))),
     Keyset([order_list.c.order_id.desc()]),
     lambda row: OrderSummary(**row._asdict()),
@@ -19,14 +20,14 @@ _NEWEST_FIRST = OrderedQuery(
 
 @attrs.frozen
 class SqlAlchemyOrderList:
-    """Lists a customer's orders, newest first. Async code calls it through ``run_sync``."""
+    """Lists a customer's orders. Async code calls it through ``run_sync``."""
 
     bind: sa.Engine | sa.Connection
 
     def page(self, customer_id: str, request: PageRequest) -> PageResult[OrderSummary]:
         by_customer = order_list.c.customer_id == customer_id
         with orm.Session(self.bind) as session:
-            return _NEWEST_FIRST.page(session, request, where=by_customer)
+            return _BY_DESCENDING_ID.page(session, request, where=by_customer)
 
     def resynchronize(self, aggregate_id: object) -> None:
         """Rebuild the row from the order, so that duplicate or late events are harmless."""

@@ -24,5 +24,4 @@ class SqlAlchemyOrderRepository:
         column = shop_order.c
         is_open = column.status == OrderStatus.PLACED
         orders = sa.select(Order).where(column.customer_id == customer_id, is_open)
-        # Ids are UUIDv7, which sort by creation time.
         return (await self.work.session.scalars(orders.order_by(column.id))).all()

@@ -18,6 +18,7 @@ import attrs
 import httpx
 import sqlalchemy as sa
 
+from pragmatic_ddd.domain import uuid7_text
 from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.checkout.audit import EXERCISED, TIMEOUT, VIOLATIONS, Plan, audit
 from tests.support.databases import own_database
@@ -215,8 +216,8 @@ async def _shop(services: Mapping[str, Service], orders: int, kill_rounds: int) 
 
 
 async def _submit(http: httpx.AsyncClient, orders: Service, plan: Plan) -> str:
-    placed = await orders.post(http, "/orders", customer_id="c", items=[_ITEM])
-    order = str(placed.json()["id"])
+    order = uuid7_text()
+    await orders.post(http, "/orders", id=order, customer_id="c", items=[_ITEM])
     address = "1 Main Street" if plan.is_deliverable else "PO Box 1"
     await orders.post(http, f"/orders/{order}/checkout", address=address)
     return order

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 import attrs
 import sqlalchemy as sa
 
-from examples.checkout.database import outbox_message
+from examples.checkout.database import metadata
 from examples.checkout.orders.infrastructure.tables import (
     order_list,
     shop_checkout,
@@ -17,6 +17,8 @@ from examples.checkout.orders.infrastructure.tables import (
 )
 from tests.acceptance.e2e.web.clients import NO_RESPONSE
 from tests.acceptance.e2e.web.server import CANCELLED, journal
+
+outbox_message = metadata.tables["outbox_message"]
 
 # The figures that must be zero.
 VIOLATIONS = (

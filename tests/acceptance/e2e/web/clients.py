@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 import attrs
 import httpx
 
+from pragmatic_ddd.domain import uuid7_text
 from tests.acceptance.e2e.web.server import CANCEL_AFTER, CANCEL_WITH
 
 NO_RESPONSE = 0
@@ -79,7 +80,7 @@ class Clients:
 
 
 def _new_order(marker: str) -> dict[str, object]:
-    return {"customer_id": marker, "items": [_item(marker)]}
+    return {"id": uuid7_text(), "customer_id": marker, "items": [_item(marker)]}
 
 
 def _item(marker: str) -> dict[str, object]:
