@@ -85,7 +85,9 @@ def test_its_tests_pass_without_touching_its_database(project: Project) -> None:
     ("database", "has_broker"),
     [
         pytest.param("mariadb", True, marks=pytest.mark.service("mariadb", "rocketmq")),
-        pytest.param("postgresql", False, marks=[pytest.mark.service("postgresql"), pytest.mark.slow]),
+        pytest.param(
+            "postgresql", False, marks=[pytest.mark.service("postgresql"), pytest.mark.slow]
+        ),
         pytest.param("sqlite", False, marks=pytest.mark.slow),
     ],
 )

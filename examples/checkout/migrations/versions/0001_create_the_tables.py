@@ -43,10 +43,7 @@ def upgrade() -> None:
         sa.Column("sku", sa.String(length=40), nullable=False),
         sa.Column("quantity", sa.Integer(), nullable=False),
         sa.Column("unit_price", json_document(), nullable=False),
-        sa.ForeignKeyConstraint(
-            ["order_id"],
-            ["shop_order.id"]
-        ),
+        sa.ForeignKeyConstraint(["order_id"], ["shop_order.id"]),
         sa.PrimaryKeyConstraint("id"),
     )
     op.create_index("ix_shop_order_line_order_id", "shop_order_line", ["order_id"])

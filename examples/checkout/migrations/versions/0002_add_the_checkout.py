@@ -9,7 +9,13 @@ from pragmatic_ddd_sqlalchemy.migrations import create_tables, drop_tables
 revision = "0002"
 down_revision = "0001"
 
-LIBRARY_TABLES = ("durable_subscription", "durable_queue", "durable_delivery", "durable_timer", "durable_saga")
+LIBRARY_TABLES = (
+    "durable_subscription",
+    "durable_queue",
+    "durable_delivery",
+    "durable_timer",
+    "durable_saga",
+)
 
 
 def upgrade() -> None:

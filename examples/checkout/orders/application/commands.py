@@ -18,7 +18,9 @@ class PaymentTerms:
     timeout: dt.timedelta
 
 
-async def place_order(order_id: str, customer_id: str, items: Sequence[OrderedItem], orders: IOrderRepository) -> Order:
+async def place_order(
+    order_id: str, customer_id: str, items: Sequence[OrderedItem], orders: IOrderRepository
+) -> Order:
     order = Order.place(order_id, customer_id, items)
     orders.add(order)
     return order
