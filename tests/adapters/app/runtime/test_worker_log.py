@@ -154,7 +154,7 @@ def test_tracebacks_start_at_the_users_frame_but_the_error_keeps_its_own(new_eng
     ((stored,),) = rows(app.engine, "SELECT traceback FROM durable_delivery")
     for text in (stored, caplog.text):
         assert re.findall(r'File ".*", line \d+, in (\w+)', text) == ["ship"]
-    assert [own_frames[0].name, own_frames[-1].name] == ["_supervise", "ship"]
+    assert [own_frames[0].name, own_frames[-1].name] == ["call", "ship"]
 
 
 def test_a_traceback_without_a_frame_of_the_user_stays_whole(new_engine):
