@@ -48,6 +48,13 @@ def show(
     """Show an aggregate's events, their deliveries and its timers.
 
     It includes the archive, and scans the outbox. --json adds the payloads.
+
+    For a saga, pass its name and key. For a renamed aggregate, run the command once for each name.
+    For received messages without an aggregate type, pass an empty string. It exits with 1 if no
+    table has the aggregate.
+
+    An event is shown as `RECEIVED` if it has deliveries, but no row in the outbox or the archive.
+    The JSON result has `events`, `timers`, `total` and `next_offset`.
     """
     with opened(app, database, table) as target, _checking_arguments():
         history = HistoryOperations(target.subscribers(group))
@@ -93,6 +100,21 @@ def erase(
     """Permanently remove an aggregate's payloads, headers and errors.
 
     It scans the outbox. It does not reach brokers, logs, backups or your own tables.
+
+    It takes the same arguments as `history show`. If it is interrupted, run it again. The JSON
+    result has `rows` by table, `unfinished`, `not_erased`, `is_known`, `aggregate_id` and
+    `dry_run`.
+
+    Erased rows of the outbox and the archive become `SKIPPED`, and neither `resend` nor `replay`
+    sends them. The database may keep old row versions on disk until it reuses the space.
+
+    With --discard-unfinished, an unsent event is never sent, a running handler is stopped as by
+    `skip`, and a saga keeps its status but loses its timeouts. If a process is sending an event,
+    the command waits up to 10 seconds for the result, and then fails. A CDC connector still sends
+    an unconfirmed event from the database's log.
+
+    The database user needs SELECT and UPDATE on the outbox, the archive and the `durable_…` tables,
+    and DELETE on `durable_timer` and `durable_queue`.
     """
     with opened(app, database, table) as target, _checking_arguments():
         run = functools.partial(

@@ -48,6 +48,24 @@ def rename(
     """Give a subscriber's or saga's work to its new name.
 
     Stop the service first, and pass the release that has the new name as --app.
+
+    Deliveries keep their order, status, attempts and due time. The subscriber keeps its pause, its
+    rate limit and a read model's progress. Inbox rows are renamed if the new subscriber declares
+    that inbox; rename the rows of a custom inbox yourself. Repeating a finished command changes
+    nothing.
+
+    After --merge, the subscriber is paused if either name was, and a read model continues from the
+    old name's position. The later of two watermarks is kept, so a watermark subscriber drops
+    overtaken events. Of two saga instances with one key, the running one is kept; the command fails
+    if both run, or if only the new name has completed it.
+
+    The JSON result has `dry_run`, `group`, `subscribers`, the delivery counts `matched`, `changed`
+    and `unfinished`, and a saga's `instances` and `timers`.
+
+    A merge adds `dropped`, the unfinished events that the new name has finished, and
+    `unverifiable`, those that may run twice because they are older than the retention or 7 days.
+    Except in a dry run, it also counts `duplicates`, `handled_twice` and `overtaken_aggregates`,
+    and `overtaken` lists the first 100 of those aggregates.
     """
     with _opened(app, "subscribers rename") as moves:
         change = moves.rename(old, new, may_merge=merge, force=force)
@@ -73,6 +91,9 @@ def move(
     """Move all work into the application's new group.
 
     Stop the service first, and pass the release that has the new group or broker as --app.
+
+    If that release also renames a subscriber, run this command before `subscribers rename`, and add
+    --force if every subscriber has a new name. A merge and the JSON result are as for that command.
     """
     with _opened(app, "subscribers move") as moves:
         change = moves.from_group(from_group, may_merge=merge, force=force)

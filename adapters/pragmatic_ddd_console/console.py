@@ -49,6 +49,13 @@ _STATIC = {"console.css": "text/css", "icon.svg": "image/svg+xml"}
 class Console:
     """The web console. Mount it in an ASGI application that runs on asyncio.
 
+    Without an application, it omits the event catalogue, "Run again" and the dead letters on the
+    broker. A database user who may not read the durable tables sees only the outbox.
+
+    Each page limits the rows that it reads, says when it reaches that limit, and times out after 30
+    seconds. The overview adds up the outbox and all subscribers, so a job that two subscribers have
+    yet to run is pending twice. Its charts are samples, and omit purged rows.
+
     Args:
         source: The application, which need not be running, or only an outbox's operations.
         auth: Decides who may use the console. It receives each request and returns the actor's

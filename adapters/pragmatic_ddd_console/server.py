@@ -72,6 +72,8 @@ def serve(
 ) -> None:
     """Serve the console until SIGINT or SIGTERM. ``on_listening`` receives its address.
 
+    The audit log names the process's login name as the actor, because a token identifies no user.
+
     Raises:
         ConfigurationError: The address is invalid or in use, or the token is too short.
     """

@@ -1,6 +1,10 @@
 """Writes a consumer group's dead letters to the topic ``<group>-dead-letter``.
 
 A dead letter has the original key, value and headers, plus ``dead_letter_*`` headers.
+
+If it is too large, the writer shortens the error, then tries gzip, then omits the added headers.
+The key and the value are never truncated. If any header name is not UTF-8, all original headers are
+lost.
 """
 
 import datetime as dt

@@ -2,6 +2,11 @@
 
 A dead letter has the original body and headers, plus ``dead_letter_*`` headers. Publishing it to
 the exchange ``<group>`` redelivers it to this group only.
+
+Invalid UTF-8 in the routing key and headers is replaced, ``CC`` becomes ``dead_letter_cc``, and
+``dead_letter_dropped_headers`` counts the headers that did not fit the frame. A message with
+unreadable properties keeps only its body and routing key. One that RabbitMQ itself dead-letters at
+its delivery limit has ``x-death`` instead of the added headers.
 """
 
 import contextlib

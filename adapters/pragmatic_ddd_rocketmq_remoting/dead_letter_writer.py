@@ -2,6 +2,10 @@
 
 RocketMQ's ``%DLQ%<group>`` does not record the error, the native client's orderly consumer cannot
 write to it, and a gRPC consumer cannot read it.
+
+The content is adjusted to RocketMQ's default limits, which brokers and proxies must allow, and
+``dead_letter_altered`` then lists ``body``, ``properties`` or both. An empty body becomes ``null``.
+A body that cannot be decompressed is kept, with ``dead_letter_compressed=true``.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""The values that keep state in other columns are stored formats; ADR 0040 lists them.
+"""The values that keep state in other columns are listed in docs/reference/stored-formats.md.
 
 If a test fails, restore the value. Stored rows contain it, and other releases read it.
 """

@@ -6,7 +6,7 @@ from pathlib import Path
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from pragmatic_ddd_rocketmq_grpc.messages import message_group, queue_index
 
-_PAGE = Path(__file__).parents[2] / "docs/reference/wire-format.md"
+_PAGE = Path(__file__).parents[2] / "docs/reference/stored-formats.md"
 _ROW = re.compile(r"^\| `(.+)` \| (-?\d+) \| (\d+) \| (\d+) \| (\d+) \|$", re.MULTILINE)
 
 

@@ -12,8 +12,9 @@ _REFERENCE = Path(__file__).parent.parent.parent / "docs" / "reference"
 
 
 def test_outbox_columns_are_listed_in_order() -> None:
-    page = (_REFERENCE / "table.md").read_text(encoding="utf-8")
-    listed = re.findall(r"^\| `([^`]+)`[^|\n]*\|[^|\n]*\|$", page, re.MULTILINE)
+    page = (_REFERENCE / "stored-formats.md").read_text(encoding="utf-8")
+    section = page.partition("## The outbox table")[2].partition("\n## ")[0]
+    listed = re.findall(r"^\| `([^`]+)`[^|\n]*\|[^|\n]*\|$", section, re.MULTILINE)
 
     assert listed == outbox_table(sa.MetaData()).columns.keys()
 

@@ -6,6 +6,10 @@ non-empty strings. Each adapter adds and removes the attribute prefix of its bro
 Structured mode, in which one JSON envelope holds the attributes and the data, is also read. An
 envelope is recognised by its ``specversion`` member, not by the content type: Redis and RocketMQ
 have no content type, and the official SDK's v1 Kafka binding sends that of the data instead.
+
+A received event without any time gets the time of reading. So does a ``DomainEvent`` whose only
+time is an invalid ``time``, with a warning. An ``IntegrationEvent`` needs a strict RFC 3339
+``time``, and its attributes always override its body.
 """
 
 import base64
@@ -166,6 +170,9 @@ def attributes_of(
     message: OutboxMessage, addressee: Addressee = EVERYBODY, *, source: str = DEFAULT_SOURCE
 ) -> dict[str, str]:
     """Return the CloudEvents attributes of a message, without a prefix. No value is empty.
+
+    ``time`` comes from the ``occurred-at`` header, or from the body's ``occurred_at`` if that is
+    within the first 4 KiB and precedes any nested object.
 
     Args:
         message: The stored event. Its id, type and aggregate id must not be empty.

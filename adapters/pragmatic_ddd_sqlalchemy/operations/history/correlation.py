@@ -1,4 +1,8 @@
-"""Finds the events that share a correlation id. Headers have no index, so every scan is bounded."""
+"""Finds the events that share a correlation id. Headers have no index, so every scan is bounded.
+
+A delivery loses its headers once it is handled. A handled saga timeout, or an event from another
+service, therefore appears without its cause, and only if it has caused another event.
+"""
 
 import collections
 import contextlib

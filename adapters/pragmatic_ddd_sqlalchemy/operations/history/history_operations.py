@@ -32,6 +32,9 @@ class HistoryOperations:
     ``OutboxStoreError`` if the database fails. Both scan the outbox, whose sent rows have no index
     by aggregate.
 
+    They find only committed rows, so test an erasure with a started application instead of
+    ``outbox_tester``. They find the archive even if the application does not declare it.
+
     Attributes:
         group: The consumer group, or ``None`` for all. Deliveries of this outbox's own events are
             found in every group.
@@ -97,6 +100,10 @@ class HistoryOperations:
         """Remove an aggregate's payloads, headers, errors and tracebacks, permanently.
 
         It commits in several transactions of its own. If it is interrupted, call it again.
+
+        A copy that a broker delivers after ``durable.retention``, or to a new subscriber, is stored
+        again. If one UUID is stored in several spellings, only the given one is erased, and the
+        report's ``not_erased`` names the others.
 
         Args:
             aggregate_type: As for ``timeline``.

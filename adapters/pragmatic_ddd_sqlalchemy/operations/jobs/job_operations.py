@@ -104,7 +104,11 @@ class JobOperations:
         return False
 
     def find(self, message_id: str) -> JobView | None:
-        """Return a job or event, or ``None`` if it is unknown, purged or a cancelled timer."""
+        """Return a job or event, or ``None`` if it is unknown, purged or a cancelled timer.
+
+        Pass the id that ``enqueue`` returned. For a job with ``after=`` or ``at=``, the
+        ``event_id`` of the enqueued object is a different one.
+        """
         check_type("message_id", message_id, str)
 
         def read(reader: OutcomeReader, connection: sa.Connection) -> JobView | None:
@@ -240,6 +244,8 @@ class JobOperations:
         """Drop scheduled, waiting, retrying and failed jobs, and report those that were not.
 
         It commits batch by batch, and leaves the jobs that are enqueued after it has started.
+
+        If a job is cancelled for one subscriber, those that depend on it run without it.
 
         Args:
             jobs: Message ids, or a filter by name, key, error and time of storing. In an

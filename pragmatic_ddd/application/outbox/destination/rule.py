@@ -1,4 +1,13 @@
-"""Decides whether a sender may send the rows of an outbox. Every function here is pure."""
+"""Decides whether a sender may send the rows of an outbox. Every function here is pure.
+
+A takeover of a drained outbox is provisional until the new destination is still running an hour
+later, or ``outbox.previous-destination`` confirms it. Until then the earlier one can return, even
+if it was a mistyped topic. Rows that wait for a stopped ``in-process`` destination go to whichever
+destination starts next.
+
+Without the timers table, the receipts of the latest sent rows decide, and a confirmed move does not
+stop the old processes.
+"""
 
 import enum
 import math

@@ -9,7 +9,7 @@ from tests.support.script import ROOT
 
 _CHANGE = "change-a-running-service.md"
 _BROKER = "use-a-broker.md"
-_RESTORE = "restore-a-consumer.md"
+_RESTORE = "failover.md"
 _REMOVE = "pragmatic-ddd subscribers remove"
 _RENAME = "pragmatic-ddd subscribers rename warehouse packing"
 _MOVE = "pragmatic-ddd subscribers move --from-group outbox_message --app shop:app"
@@ -22,7 +22,7 @@ class Command(enum.Enum):
     REMOVE = _CHANGE, f"{_REMOVE} packing"
     REMOVE_EVENT_TYPE = (
         _CHANGE,
-        f"{_REMOVE} mail --event-type shop.order.cancelled --app shop.app:app",
+        f"{_REMOVE} mail --event-type shop.order.cancelled --app shop:app",
     )
     PREVIEW_RENAME = _CHANGE, f"{_RENAME} --dry-run"
     RENAME = _CHANGE, _RENAME
