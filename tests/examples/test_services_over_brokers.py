@@ -19,6 +19,7 @@ from examples.checkout.composition_root import ROUTERS
 from examples.checkout.database import metadata
 from tests.acceptance.brokers.catalogue import broker
 from tests.support import script, servers
+from tests.support.databases import start_in_wal_mode
 
 TIMEOUT_SECONDS = 90
 EVERY_BROKER = [
@@ -60,7 +61,9 @@ def test_paid_orders_are_shipped(name: str | None, tmp_path: Path) -> None:
     with ExitStack() as stack:
         processes = []
         for service, file in files.items():
-            metadata.create_all(sa.create_engine(f"sqlite:///{file}", poolclass=sa.NullPool))
+            engine = sa.create_engine(f"sqlite:///{file}", poolclass=sa.NullPool)
+            start_in_wal_mode(engine)  # so that the polling below does not block the services
+            metadata.create_all(engine)
             url = f"sqlite+aiosqlite:///{file}?timeout=30"  # for locks on a loaded machine
             own = {"SHOP_SERVICE": service, "SHOP_DATABASE_URL": url}
             process = running(command_for(service, name), shared | own, tmp_path / f"{service}.log")
