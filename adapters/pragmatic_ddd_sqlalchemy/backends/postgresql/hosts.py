@@ -3,8 +3,7 @@
 libpq and psycopg apply their timeout to each host in turn. asyncpg applies it to all of them
 together, so a silent host would use it up and the next one would never be tried.
 
-List the hosts in the engine's URL, not in asyncpg's ``dsn`` or in ``PGHOST``. The relay divides
-``outbox.store-timeout`` between them, and gives each at least 2 s.
+The relay divides ``outbox.store-timeout`` between the hosts, and gives each at least 2 s.
 """
 
 from collections.abc import Callable, Mapping
