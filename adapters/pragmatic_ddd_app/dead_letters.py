@@ -93,6 +93,14 @@ class ConsumerDeadLetters:
     ) -> int:
         """Deliver dead letters again, to this group only, and return their number.
 
+        An aggregate's dead letters are sent in the order of their versions, or of their failures if
+        versions or times are missing or contradict each other. Each is removed only after its copy
+        is confirmed, so an interrupted or concurrent redrive can duplicate it, but not lose it.
+        Kafka and RocketMQ cannot delete a message, so other tools show it until it expires.
+
+        An event that fails again becomes a dead letter with a new id. A message that is not a
+        CloudEvent can be redriven only if its topic is in ``formats``.
+
         Args:
             letters: The ``id`` of each dead letter, or a filter. Those that have a ``problem``
                 stay in the queue.

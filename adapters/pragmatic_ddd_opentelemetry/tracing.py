@@ -37,6 +37,16 @@ class Tracing:
     It does nothing while no tracer provider is configured. Errors in tracing are logged, and
     never fail a commit, a send or a subscriber. Thread-safe.
 
+    Give ``tracing.event_manager(manager)`` to the relay and the eager publisher, and register the
+    subscribers with it. Pass ``tracing.headers()`` to ``EventEncoding`` as its ``headers``.
+
+    A ``send`` span in a pipelined batch lasts as long as the batch. A ``process`` span includes the
+    commit but not the ``condition``, and exists even for a duplicate that an inbox drops. An event
+    that is published without the outbox has no trace headers and no ``send`` span.
+
+    An event with a malformed ``traceparent`` starts new traces, and a ``tracestate`` of more than
+    4,096 characters is dropped. A batch links to at most ``OTEL_SPAN_LINK_COUNT_LIMIT`` contexts.
+
     Args:
         provider: The tracer provider. Defaults to the global one, which may be set later.
 

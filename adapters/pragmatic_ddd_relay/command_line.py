@@ -12,6 +12,9 @@ Exit codes::
     0  the command succeeded, a signal stopped the relay, or --once has no due messages left
     1  the process failed, due messages could not be sent, or replay or skip ignored a message
     2  invalid arguments, or --app could not be loaded
+
+``backlog`` prints one name and value per line. ``failed`` prints these columns, separated by tabs:
+message id, aggregate type, aggregate id, event type, attempts, time stored and last error.
 """
 
 import argparse

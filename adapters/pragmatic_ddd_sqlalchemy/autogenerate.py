@@ -12,6 +12,9 @@ writes both forms into the revision that creates the outbox, so that it runs on 
 
 It also keeps Alembic from reporting that an existing ``Versioned`` column has no server default,
 and warns when the amounts in a SQLite column need rescaling.
+
+A copy of the outbox that ``to_metadata()`` has made is not recognized. Call ``outbox_table`` on the
+target metadata instead.
 """
 
 import functools

@@ -3,6 +3,14 @@
 Without a broker, a relay stores deliveries only for its own group. A second group on the same
 outbox table would therefore miss every event that the first one relays. With a broker, a new group
 receives its own copy of the events, including those that a former group has already handled.
+
+Before a new group registers on a broker, its subscriptions (pairs of a subscriber's name and an
+event name) are therefore compared with those of each other group. Declaring all of that group's
+subscriptions is an error, and declaring some is a warning. The other group counts only while it has
+finished events from a topic that the new group consumes, so not after they are purged.
+
+With a broker, or with several outbox tables in one schema, the check for missed work covers only
+the groups that are named after the service and its outbox table.
 """
 
 import itertools

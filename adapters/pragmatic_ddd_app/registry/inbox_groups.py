@@ -1,4 +1,12 @@
-"""Detects consumer groups that share an inbox name, and moves history into a new namespace."""
+"""Detects consumer groups that share an inbox name, and moves history into a new namespace.
+
+The first start with a namespace copies the rows of each subscriber name, which is slow for a large
+table. If another group has used the name too, it copies the rows written until this group stopped.
+If this group is not recorded as a user of the name, ``inbox.existing-rows`` must decide.
+
+The originals stay under their old name, where the namespace's purge does not cover them. Groups
+that use a custom ``IInbox`` class are not detected.
+"""
 
 import datetime as dt
 import functools

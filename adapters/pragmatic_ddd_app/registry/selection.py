@@ -1,4 +1,9 @@
-"""Which subscribers and sagas a dedicated worker runs."""
+"""Which subscribers and sagas a dedicated worker runs.
+
+The worker handles events, resolves services and fires saga timeouts only for the selected ones, and
+``wait_until_idle`` waits only for them. It still registers all subscribers and stores their events.
+Scheduled and recurring events belong to the ``relay`` role, whatever the selection.
+"""
 
 from collections.abc import Collection, Iterable
 from typing import Any, TypeAlias

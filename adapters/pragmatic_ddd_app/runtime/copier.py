@@ -1,4 +1,8 @@
-"""Lets the relay of a service without a broker use the delivery store's copy statement."""
+"""Lets the relay of a service without a broker use the delivery store's copy statement.
+
+The relay claims and sends the events itself, which is slower, while it traces them, with a subclass
+of the store, and in ``run --once``.
+"""
 
 import datetime as dt
 import functools

@@ -1,6 +1,9 @@
 """Lets ``wait_until_idle`` wait for the events that return to a service through its broker.
 
 It reads the outbox only while a caller waits, so a send records nothing for it.
+
+The wait covers what the outbox has sent since the start, up to five minutes back. It leaves out the
+topics in ``formats``, and non-durable subscribers.
 """
 
 import time

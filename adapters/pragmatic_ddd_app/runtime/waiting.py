@@ -2,6 +2,19 @@
 
 One thread polls for all callers of a process, and only while there are any. A caller waits for a
 future, so it holds no connection, and a coroutine holds no thread.
+
+The state of an event decides how the wait ends:
+
+- It returns if the event is handled, has a false ``condition``, or is ignored by a saga.
+- If ``latest_only`` has superseded the event, it waits for the later one. For an event that arrived
+  before its saga, it waits until the saga has applied it, or an operator has cancelled or skipped
+  it.
+- It raises ``EventNotHandledError`` if the event was skipped, is a dead letter, or is queued behind
+  one. That dead letter can also be in the outbox, or belong to a subscriber in ``depends_on``.
+- It raises that error too if no table has the event. With a broker, it keeps waiting instead,
+  because the event may come from another service.
+- Otherwise, including in a database outage, it raises ``WaitTimeoutError`` at most a second after
+  the timeout, or at a shutdown.
 """
 
 import asyncio

@@ -1,4 +1,14 @@
-"""Decides when an application's processes wake each other with database notifications."""
+"""Decides when an application's processes wake each other with database notifications.
+
+If ``outbox.notify`` is not set, a process uses them while it runs without the ``write`` or the
+``relay`` role, or with a selection of subscribers. They are then optional: an unsupported driver or
+pool turns them off, a process behind a pooler notifies without listening, and failures are logged
+at DEBUG.
+
+If the setting is true, every process notifies, including the command line after a replay or a skip.
+An unsupported driver or a ``StaticPool`` is then an error, and failures are warnings. A relay also
+listens behind a pooler, which works only in session mode.
+"""
 
 import contextlib
 from collections.abc import Collection, Iterator

@@ -6,6 +6,9 @@ hang.
 
 SQLite tracks the process's file locks in memory. A child inherits that record but not the locks, so
 it would wait for connections that it does not have, and write without a lock.
+
+After ten seconds, the fork logs a warning and proceeds, and that child should not use the database.
+An ``AsyncEngine`` on SQLite must be disposed of before a fork.
 """
 
 import functools

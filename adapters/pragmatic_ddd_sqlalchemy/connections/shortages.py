@@ -2,6 +2,10 @@
 
 Those are an optional listener's, and all but one in each pool of a store. The last one stays,
 because handlers that took it would keep the worker from renewing their leases.
+
+The pools grow again after 30 s without a refusal. The listener returns after one to two minutes,
+and waits twice as long each time, up to an hour. With psycopg and psycopg2, a refusal is recognized
+only if the server's messages are in English, because a failed connect has no error code.
 """
 
 import math

@@ -3,6 +3,10 @@
 Such a process would keep its rows locked, and no relay could take them over. The limit is the
 timeout of the store call, after which a running process would have ended the transaction itself.
 A shorter limit that the application or the server has set stays in effect.
+
+PostgreSQL's limit does not apply in the middle of a statement, so a relay with the same database
+user terminates such a session when it cannot claim any due row. SQLite has no limit, and neither do
+direct calls of the store, such as ``replay`` and ``skip``.
 """
 
 import math

@@ -7,6 +7,14 @@ locks, so that server session is terminated over another connection.
 An async driver does not expose its socket, so its task is cancelled instead.
 
 The hooks on the engine limit only a ``Checkout``, never the application's own statements.
+
+These cases need a timeout of their own:
+
+- A sync driver other than psycopg, psycopg2, pg8000 or PyMySQL may not be interrupted.
+- Connecting through ``creator`` or ``do_connect`` is not interrupted, nor is a wait for SQLite's
+  write lock or for an exhausted pool.
+- The server session is not terminated behind a pooler, with MySQL Connector/Python, or on MySQL and
+  MariaDB over a Unix socket.
 """
 
 import asyncio

@@ -120,6 +120,22 @@ class SqlAlchemyWatermarkInbox(Generic[WorkT]):
     Each range of events that a watermark skips takes one more row, so that a redriven dead letter
     in that range is handled once.
 
+    Such an event is handled after later ones, so a handler that overwrites state should compare
+    ``aggregate_version``. A redriven event outside all ranges is dropped with a warning. It is
+    usually a duplicate, but without ``detect_gaps``, an event at the end of a version (2.1, between
+    2.0 and 3.0) is skipped without a range. To recover it, redrive it to a subscriber with
+    ``inbox=True`` and a ``condition`` on its id.
+
+    Ranges accumulate if a subscriber receives only some events. Delete those that are older than
+    any dead letter that you might redrive. This can block handlers on MySQL and MariaDB::
+
+        DELETE FROM inbox_watermark
+        WHERE aggregate_type LIKE 'skipped range %' AND handled_at < :cutoff
+
+    Also delete a subscriber's ranges if you move its watermark back or repair the skipped events in
+    another way, or a redrive can repeat them. Keep the watermark of a deleted aggregate, or its old
+    events can be handled again.
+
     Attributes:
         begin: Creates the session or unit of work for each handler call: a sessionmaker, with or
             without an outbox, or a ``SqlAlchemyUnitsOfWork``.

@@ -11,6 +11,8 @@ connection::
 
 A transaction that ends in time costs no statement and wakes no thread. SQLite is not watched,
 because it has a busy timeout.
+
+A handler is never interrupted if the server cannot be asked, or behind a pooler such as PgBouncer.
 """
 
 import asyncio

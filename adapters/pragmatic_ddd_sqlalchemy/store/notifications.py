@@ -11,6 +11,13 @@ be lost, which only leaves its rows to the next poll.
 
 The payload ``deliveries <sender> <subscriber>`` is for that durable subscriber, in all processes
 but the sender. Any other payload is for the relays. A relay of 0.5.0 polls after every payload.
+
+Another program can wake the relays with::
+
+    SELECT pg_notify('outbox_' || 'outbox_message'::regclass::oid, '')
+
+When wiring by hand, pass ``notify=True`` to the store in each process. In a process without a
+relay, also pass ``wake_relay=store.notify_relays`` to the eager publisher.
 """
 
 import contextlib

@@ -61,6 +61,18 @@ def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: st
 
     An empty value leaves a field that defaults to ``None`` unset, unless it is a valid value.
 
+    It also loads a service's own settings:
+
+    >>> from pragmatic_ddd.application.configuration import MappingConfigurationSource
+    >>> @attrs.frozen(kw_only=True)
+    ... class MailConfig:
+    ...     host: str
+    ...     port: int = 25
+    ...     password: str | None = attrs.field(default=None, repr=False)
+    >>> source = MappingConfigurationSource({"mail.host": "smtp", "mail.port": "587"})
+    >>> bind(MailConfig, source, prefix="mail")
+    MailConfig(host='smtp', port=587)
+
     Args:
         config_type: A frozen attrs class. ``poll_interval`` is read from ``prefix.poll-interval``.
         source: The source of the settings.

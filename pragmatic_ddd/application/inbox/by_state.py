@@ -124,6 +124,19 @@ def once_by_state(
     ``Application(durable=True)`` replaces it, because durable subscribers drop duplicates
     themselves. It keeps working, but gets no new features.
 
+    Register the result with its event type::
+
+        record_payment = once_by_state(
+            app.unit_of_work,
+            Shipment,
+            is_applied=lambda shipment, paid: shipment.state != "waiting",
+            apply=Shipment.pay,
+        )
+        app.subscriber("shipment", event_type=OrderPaid)(record_payment)
+
+    It logs a warning when it drops a redriven event, which may never have been applied. An outage
+    while it loads the aggregate uses no attempt, but a failed commit does.
+
     Args:
         units_of_work: A factory that returns a new unit of work.
         aggregate_type: The class of the aggregate, which must be versioned.

@@ -2,6 +2,12 @@
 
 A namespace is part of the stored subscriber name, so it works with every inbox and cache, and
 needs no column.
+
+To change or remove a namespace, stop the consumers and rename the rows, in ``inbox_watermark`` too.
+Before removing one, delete the rows that remain under the plain name. For example::
+
+    UPDATE inbox_message SET subscriber = 'namespace:invoicing:points'
+    WHERE subscriber = 'namespace:billing:points'
 """
 
 import re

@@ -1,4 +1,16 @@
-"""Outbox settings, shared by the writer, the eager publisher and the relay."""
+"""Outbox settings, shared by the writer, the eager publisher and the relay.
+
+To size them, measure a send under load. Suppose that it typically takes 2 ms and 20 ms at the 99th
+percentile, that 8 sends run concurrently, and that ``longest_call`` is 4 s:
+
+- Sending a batch should take about ten times as long as claiming it. A batch of 200 takes 50 ms,
+  which suits a claim of 5 ms. Larger batches gain little, and a crash delays up to four of them.
+- The lease should cover a batch of slow sends for one aggregate: 1.5 * (4 s + 200 * 20 ms) = 12 s.
+- The eager publisher starts a send only while ``longest_call`` fits into the grace period, so a
+  grace period of 10 s lets an event wait in memory for 6 s.
+- 500 commits a second keep one eager worker busy, so use two. They send 6,000 events in those 6 s,
+  and the queue need not hold more.
+"""
 
 import datetime as dt
 from typing import Self

@@ -7,6 +7,10 @@ and recycling, but the COMMIT or ROLLBACK that would end no transaction is not s
 A listener or a proxy may undo the settings. The store therefore relies on them only after they have
 survived a checkout, and only while the server's responses report autocommit. Otherwise, each
 transaction sets what it needs, as on a shared pool.
+
+That takes up to five more round trips per call. It also applies with a ``NullPool``, a driver other
+than PyMySQL, aiomysql or asyncmy, or the execution option ``isolation_level``. The argument of that
+name to ``create_engine`` does not have this cost.
 """
 
 import contextlib

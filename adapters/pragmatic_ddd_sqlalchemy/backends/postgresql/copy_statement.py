@@ -6,6 +6,11 @@ marked as sent only in the commit that inserts all of its deliveries.
 
 One snapshot is enough for the order. If it shows a predecessor as unsent although that has just
 been sent, the successor merely waits for the claim.
+
+An ordinary row has never been claimed, does not follow a later version of its aggregate, and has an
+id that no subscriber has yet. That id is a generated UUIDv7, younger than both 3.5 days and half of
+``durable.retention``. If the response to a copy is lost, its events are handled, but are missing
+from the count of published events.
 """
 
 import datetime as dt

@@ -2,6 +2,11 @@
 
 A listener may use SET LOCAL to select the schema, the role or a tenant, which has no effect outside
 a transaction.
+
+The store therefore uses transactions if a listener runs a statement on ``begin`` or changes the
+search path or the role, or if the table has row-level security. It checks this once, so listeners
+must be added before the start. Autocommit also needs psycopg, psycopg2 or asyncpg, and a server
+whose default isolation level is READ COMMITTED.
 """
 
 import threading

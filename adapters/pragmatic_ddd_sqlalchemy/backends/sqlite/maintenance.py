@@ -3,6 +3,9 @@
 Without WAL, a COMMIT waits for all readers and keeps new ones out meanwhile, even if it has changed
 nothing. And while any connection holds the write lock, a reader that starts to write fails at once.
 Maintenance therefore reads until it has something to write, and then locks only a free file.
+
+Without WAL, readers that always overlap postpone the purge and the heartbeat indefinitely. After 30
+s without a heartbeat, the command line treats the subscribers as stopped.
 """
 
 import contextlib

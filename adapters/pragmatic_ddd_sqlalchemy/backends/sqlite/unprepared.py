@@ -9,6 +9,10 @@ a transaction that has only read holds no lock. That leaves four gaps, which thi
   lock first.
 - Without WAL, a reader can make a COMMIT time out, which leaves the transaction open.
 - Without WAL, a query whose task is cancelled would keep its read lock, and block every COMMIT.
+
+A user's listener that sends BEGIN is supported. If it always sends BEGIN IMMEDIATE, the library's
+polls take the write lock too. A sync handler that hangs with an unread result keeps its read lock
+even after its timeout.
 """
 
 import contextlib

@@ -6,6 +6,10 @@ arrive, and claims and starts further batches. It never sends, so no handler can
 relay's thread resumes when nothing is in flight, so only one of the two ever claims or writes.
 
 A slow send is never cancelled or repeated. Its row stays claimed and blocks its own aggregate.
+
+At most eight extra threads send meanwhile. The relay renews the lease of a slow send, and the first
+renewal counts as an attempt. On a store with a single connection, the relay waits for the whole
+batch instead, because a handler may be using that connection.
 """
 
 import contextvars
