@@ -21,7 +21,7 @@ _SHOP = (Path(__file__).parent / "programs" / "greeter.py").read_text()
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_worker_stops_cleanly_and_survives_a_syntax_error(tmp_path):
-    guide = (ROOT / "docs" / "how-to" / "run-a-relay.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs" / "how-to" / "workers.md").read_text(encoding="utf-8")
     (command,) = re.findall(r"^\$ (watchfiles .*)$", guide, re.MULTILINE)
     source = tmp_path / "shop.py"
     source.write_text(_SHOP.replace("GREETING", "first version"))
