@@ -1,4 +1,4 @@
-"""The architecture page lists the folders of both packages in the order of their imports."""
+"""The architecture page lists the folders of each package in the order of their imports."""
 
 import re
 
@@ -11,12 +11,16 @@ PAGE = ROOT / "docs" / "explanation" / "architecture.md"
 
 def listed_folders(package):
     section = PAGE.read_text().partition(f"### `{package}`")[2].partition("\n#")[0]
-    return re.findall(r"(?m)^\| `(\w+)/` \|", section)
+    rows = [line.split("|") for line in section.splitlines() if line.startswith("|")]
+    before_descriptions = "".join(row[-3] for row in rows)
+    return re.findall(r"`(\w+)/`", before_descriptions)
 
 
-@pytest.mark.parametrize("package", ["pragmatic_ddd_app", "pragmatic_ddd_sqlalchemy"])
+@pytest.mark.parametrize(
+    "package", ["pragmatic_ddd_app", "pragmatic_ddd_sqlalchemy", "pragmatic_ddd_sqlalchemy.session"]
+)
 def test_each_folder_is_listed_above_those_that_it_imports(package):
-    root = ROOT / "adapters" / package
+    root = ROOT / "adapters" / package.replace(".", "/")
     layers = listed_folders(package)
 
     assert sorted(layers) == sorted(path.parent.name for path in root.glob("*/__init__.py"))
