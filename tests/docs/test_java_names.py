@@ -4,7 +4,7 @@ import pkgutil
 import re
 from pathlib import Path
 
-_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "java-names.md"
+_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "from-java.md"
 
 
 def test_python_equivalents_can_be_imported() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from tests.support.script import ROOT
 
 _CHANGE = "change-a-running-service.md"
-_BROKER = "use-a-broker.md"
+_BROKER = "brokers.md"
 _RESTORE = "failover.md"
 _REMOVE = "pragmatic-ddd subscribers remove"
 _RENAME = "pragmatic-ddd subscribers rename warehouse packing"
