@@ -123,6 +123,16 @@ class CdcConnector:
     database fails, ``CdcError`` if Kafka Connect does, and ``ConfigurationError`` if they need
     ``cdc.connect-url`` and it is not set.
 
+    Without an ``Application``, create the store with ``mode="cdc"``, and use no eager publisher.
+    The relay then only purges and reports metrics::
+
+        connector.create_topics(TopicOptions())  # only its own; the event topics must exist
+        connector.apply()
+        with relay, ConfirmationLoop(confirm=connector.confirm, close=connector.close):
+            serve()
+
+    The names of the table and its schema must not contain ``,``, ``"`` or ``${``.
+
     Attributes:
         store: The outbox store, on PostgreSQL, MariaDB or MySQL.
         settings: The ``cdc.*`` settings.

@@ -4,6 +4,15 @@ Each round reads the routed topics to their end. A row that is still waiting alt
 connector's offset has passed it is a *suspect*: its record may only have been read too early, or
 lie before the point where reading began. So the topics are read again from well before the row was
 created, and only a suspect that is still waiting after that counts as skipped.
+
+Nothing is resent while a topic cannot be read to its end, as behind another producer's open
+transaction. A row stays unconfirmed until a reset if it is over an hour old and its record may have
+expired, or if all reinserted rows are skipped again.
+
+An event is mistaken for skipped, and sent twice, if compaction or retention has just removed its
+record, if its route changed before this process started, or if Connect's clock is over ten minutes
+behind the database's. If the connector skips a resend within ten minutes, the original record can
+confirm it.
 """
 
 import contextlib

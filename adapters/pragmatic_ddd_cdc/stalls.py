@@ -2,6 +2,10 @@
 
 Debezium's own reconnect can skip the rest of a transaction, so it is turned off. A task whose
 connection has gone silent then stays ``RUNNING`` until it is restarted from its committed offset.
+
+A task is restarted if rows wait and it makes no progress for 30 s, or for twice its
+``connect.keep.alive.interval.ms``. Without read-back or ``Describe`` on the heartbeat topic, that
+takes at least 150 s, so ``offset.flush.interval.ms`` must be below that.
 """
 
 import time

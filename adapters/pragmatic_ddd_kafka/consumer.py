@@ -6,6 +6,10 @@ otherwise polls one record at a time. Pausing a partition discards what the clie
 so only a partition whose buffer is full is paused.
 
 Rebalance callbacks run inside ``poll``, on the reader thread.
+
+A waiting partition buffers up to about 4 MiB, in addition to the client's
+``queued.max.messages.kbytes``. If an unclean leader election has truncated a partition, a starting
+consumer resumes at its new end.
 """
 
 import logging

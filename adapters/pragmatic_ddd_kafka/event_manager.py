@@ -61,6 +61,21 @@ class KafkaEventManager(ConfiguredEventManager):
     Start it in the process that uses it, never before a fork. All processes of a consumer group
     should have the same subscribers. New topics are discovered within 30 s.
 
+    If any member of the group lacks ``cooperative-sticky`` rebalancing, add
+    ``partition.assignment.strategy=range`` to ``kafka.client-settings``. Of two processes with one
+    ``kafka.group-instance-id``, only the newer consumes. The client logs to
+    ``pragmatic_ddd_kafka.librdkafka``.
+
+    With ``kafka.delay``, copies for non-durable subscribers wait in ``<group>-delay``, which the
+    account must be able to read, write and describe. Its ``retention.ms`` must exceed the delay,
+    and the lag omits it. A redriven copy waits again, so redrive with the consumers'
+    ``kafka.delay``.
+
+    To use ``oauth_callback`` with an ``Application``, pass a function that creates the manager from
+    a serializer as ``event_manager=``, instead of ``broker``, ``topic``, ``group`` and ``source``.
+    Give the callback a timeout. It is retried 10 s after a failure, but recent clients do not start
+    without a first token.
+
     Attributes:
         config: The connection and consumer settings.
         serializer: Serializes and deserializes events.

@@ -156,6 +156,28 @@ class JavaFormat(_JavaEvents):
 
     It can be received on RocketMQ and Kafka, and sent on RocketMQ.
 
+    The body, as fastjson2 2.0.53 writes it, has ``name`` (the subscriber), ``realEventName``,
+    ``eventData`` (JSON as a string), ``onlyThis`` and ``deliveryPolicy``. The event's metadata is
+    in ``eventId``, ``entityId``, ``occurredOn``, ``operationCode`` and ``version``. A message with
+    a null ``eventId`` becomes a dead letter.
+
+    Other field names are in camel case at every depth, but dict keys are not changed. A missing
+    field is read from a member that differs only in letter case, underscores or hyphens. For a
+    field in ``names``, only the letter case may differ. Values are mapped as follows:
+
+    - ``int`` and ``Decimal`` are ``long`` and ``BigDecimal``. They are exact, except that a
+      fraction in an untyped field becomes a float.
+    - ``datetime`` reads ``Instant``, ``OffsetDateTime`` and ``ZonedDateTime``, and with
+      ``timezone`` also ``LocalDateTime`` and ``Date``. It is sent in UTC. Nanoseconds are lost.
+    - ``date``, ``time`` and ``timedelta`` are ``LocalDate``, ``LocalTime`` and ``Duration``.
+    - ``bytes`` is an array of signed numbers, and an ``Enum`` is its member's name.
+
+    The format cannot carry the aggregate type, the event index, or unions other than ``X | None``.
+
+    Copies for Java are sent without a delay or a condition, and a failed send repeats all copies of
+    the event. An event that is routed to the topic but missing from ``send_to`` is rejected before
+    the commit.
+
     Args:
         events: The event class for each Java class name, without its package.
         send_to: For each event class that this service publishes to the topic, the names of its
@@ -281,6 +303,9 @@ class JavaFormat(_JavaEvents):
 
 class JavaBroadcastFormat(_JavaEvents):
     """The format of a topic to which the Java framework broadcasts. It is only read.
+
+    The event's fields are in ``payload``, and its id is ``<topic>:<sourceEventId>``. Its other
+    metadata is in ``aggregateId``, ``occurredOn``, ``causeOperation`` and ``version``.
 
     Args:
         events: The event class of every payload, or the class for each ``causeOperation``, where

@@ -60,6 +60,16 @@ class RabbitMqEventManager(ConfiguredEventManager):
     Start it in the process that uses it, never before a fork. All processes of a consumer group
     must subscribe to the same events, because a process ignores events without a subscriber.
 
+    Even with ``discard``, an event fails if its exchange is missing, if it is addressed to a
+    subscriber, or if the publishing service subscribes to its type. When you wire a publisher by
+    hand, pass those types to ``expect_subscribers``.
+
+    The retries of non-durable subscribers wait in the process, and stall the queue if they fill
+    ``rabbitmq.prefetch``. If an event with its retries exceeds the broker's ``consumer_timeout``
+    (30 minutes), all unacknowledged events are redelivered, and a standby can repeat them
+    concurrently. Delayed subscribers need write permission on ``<group>-delay-.*``. Let such a
+    queue drain before you delete it.
+
     Attributes:
         config: The connection and consumer settings.
         serializer: Serializes and deserializes events.

@@ -6,6 +6,10 @@ reads the responses for all.
 RabbitMQ preserves the order of a channel, so no message is overtaken. A message whose confirmation
 times out stays in flight, and its retry waits for the same confirmation. Only a lost connection
 leaves the outcome unknown, and nothing more is sent on that connection.
+
+A message is also sent again if the broker accepts others for ten minutes without confirming it.
+RabbitMQ does not report which message of a batch it rejected, so the unconfirmed ones are resent
+individually, which can duplicate them.
 """
 
 import datetime as dt

@@ -110,6 +110,26 @@ class RocketMqEventManager(ConfiguredEventManager):
     With the native consumer, all processes of a group must subscribe to the same topics, and
     ``main`` must end with ``leave_process``.
 
+    Native publishers need that call too on systems without glibc. The native consumer has these
+    defects, of which librocketmq's ``master`` branch fixes the first:
+
+    - Up to 2.2.0, when a queue has been idle for 15 s, it acknowledges the last event even if that
+      is still being handled. If the process then stops, the event is lost.
+    - When a member joins, it releases a queue whose handler is still running.
+    - One LZ4 or Zstandard message aborts the process, again after each restart.
+    - Up to 2.2.0, it can stall on a queue that it loses and regains. Only the lag and ``has been
+      expired`` in the native log show that. Restart the consumer.
+    - Before 2.2, a group name that starts with ``n`` or ``s`` can crash the process, and a stopped
+      consumer holds its queues until its process exits.
+
+    The built-in consumer does not interrupt a non-durable handler. The handler can overlap with its
+    successor if it outlasts ``rocketmq.shutdown-timeout``, if its process cannot reach the broker
+    for a minute, or if another process starts just as a restarted broker has forgotten its locks.
+    Through a proxy, only durable subscribers can have a delay.
+
+    ``rocketmq.namespace`` is Java's ``namespaceV2``. For the older style, prefix the topics and the
+    group with ``<namespace>%``.
+
     Attributes:
         config: The connection and consumer settings.
         serializer: Serializes and deserializes events.

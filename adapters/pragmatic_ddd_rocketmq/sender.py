@@ -9,6 +9,8 @@ A proxy reveals a topic's type only by rejecting a request, which is then repeat
 
 A call waits for its slowest broker. Once a broker has stalled a call, it therefore gets only one
 message at a time, as a probe that continues in the background, while another broker is healthy.
+
+It does not compress bodies. It sends no heartbeats, so ``mqadmin producerConnection`` omits it.
 """
 
 import datetime as dt

@@ -3,6 +3,9 @@
 Name servers forget a stopped broker, so its topics look new. Another broker with
 ``autoCreateTopicEnable`` would create them again, and later events would overtake those on the
 stopped one. The outbox's receipts show whether a topic is new.
+
+The guard needs ``SqlAlchemyOutboxStore``. It misses a topic whose receipts are purged or are not
+among the latest, and messages that bypass the outbox, such as broadcasts.
 """
 
 from collections.abc import Collection

@@ -2,6 +2,9 @@
 
 The proxy's gRPC API can read a message only by consuming it, so they are read over the remoting
 protocol. Copies go through the proxy, which selects the queue as it does for live events.
+
+With TLS, the brokers' certificates must name their advertised addresses, and be trusted by the
+system or ``SSL_CERT_FILE``. To redrive a delayed copy, use the consumers' ``rocketmq-grpc.delay``.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

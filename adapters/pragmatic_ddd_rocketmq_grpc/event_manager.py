@@ -102,6 +102,18 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
     Start it in the process that uses it, never before a fork. Topics and consumer groups must
     already exist. All processes of a group must subscribe to the same topics.
 
+    The topic ``<group>-dead-letter`` must also be FIFO, a foreign topic NORMAL, and the delay topic
+    DELAY. Delayed copies arrive by due time, and not in aggregate order. Because the group's
+    ``retryMaxTimes`` is high, an event that crashes the process blocks its queue until you fix the
+    handler. Ids and headers cannot contain control characters.
+
+    A pinned topic keeps its order only without replicas, because the proxy skips a broker of which
+    only a replica is up. After a restart or five idle minutes, the proxy has lost its cached route,
+    and the whole topic waits for a stopped broker. The proxy does not report pins, so the warning
+    about several brokers appears even for a pinned topic.
+
+    The client's logger, ``rocketmq-python-client``, is verbose at INFO.
+
     Attributes:
         config: The connection and consumer settings.
         serializer: Serializes and deserializes events.

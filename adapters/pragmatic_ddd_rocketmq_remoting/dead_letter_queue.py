@@ -2,6 +2,9 @@
 
 RocketMQ cannot delete a message. A resolved dead letter is hidden by a marker that names it. The
 marker follows it in the same queue, so it never expires first.
+
+A dead letter with the property ``dead_letter_altered`` cannot be redriven. The redriven copy for a
+delayed subscriber is due immediately.
 """
 
 import functools

@@ -1,6 +1,9 @@
 """Stores where a new consumer group starts, for ``topics create --from``.
 
 The broker keeps one position for each group and queue, from which all three clients continue.
+
+A topic is left alone if the group has a position in any of its queues. So if the command fails
+after some queues, the group reads the others from their first message.
 """
 
 from collections.abc import Collection, Sequence

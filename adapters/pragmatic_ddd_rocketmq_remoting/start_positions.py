@@ -6,6 +6,10 @@ consumer starts after the last message, and a gRPC consumer at the last message.
 
 A group that has a position in any queue of a topic is not new there. It receives all events of its
 other queues, which were added later; see ``offsets``.
+
+RocketMQ 4 also reports a position in a queue whose first message is in memory, so a new group then
+receives the earlier events of all queues. Before 5.1.4, and with
+``initPopOffsetByCheckMsgInMem=false``, a gRPC consumer always starts at the last message.
 """
 
 import logging

@@ -30,6 +30,20 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 class ApplicationService:
     """Executes commands on new aggregates and on aggregates loaded by id.
 
+    A subclass calls ``_create`` and ``_change``, or their dry runs ``_try_create`` and
+    ``_try_change``. This one joins the transaction of the subscriber that it is injected into::
+
+        class Payments(ApplicationService):
+            def __init__(self, session: Session) -> None:
+                super().__init__(commands_in(session))
+
+            def pay(self, order_id: str) -> None:
+                self._change(Order, order_id, Order.pay)
+
+    With a ``CommandExecutor``, each command commits separately instead. A service is synchronous,
+    so call it through ``run_sync`` on an ``AsyncSession``. A dataclass must declare ``commands`` as
+    a field.
+
     Attributes:
         commands: The executor that runs each command.
 

@@ -58,6 +58,23 @@ def check_may_end(work: object) -> None:
 class CommandExecutor:
     """Opens and closes a unit of work for each command.
 
+    Pass a new aggregate or a function that loads one, optionally followed by the logic to apply and
+    a rule set. Unlike ``app.execute``, it neither injects services nor retries conflicts::
+
+        commands = CommandExecutor(app.unit_of_work)
+        commands.execute(Order(id="o1", product="teapot", status="unpaid"))
+        commands.execute(lambda work: work.get(Order, "o1"), Order.pay, rule=ORDER_RULES)
+        result = commands.try_execute(lambda work: work.get(Order, "o1"), Order.pay)
+        print(result.refusal)  # order o1 is already paid
+
+    A failed command undoes what its logic did to the aggregate, and discards those events. Make
+    each change in the logic, because a new or detached aggregate keeps its earlier changes. If the
+    aggregate holds a service, list that field in ``__transient__``, so that the service's own state
+    is not restored.
+
+    Each command commits separately, even in a subscriber. To join the subscriber's transaction, use
+    ``pragmatic_ddd_app.commands_in``. A factory must not return the subscriber's unit of work.
+
     Attributes:
         units_of_work: A factory that returns a new unit of work.
 

@@ -76,6 +76,18 @@ _SETTINGS = tuple(attrs.fields_dict(FeatureConfig))
 class ConfigurableFeatureToggle:
     """An ``IFeatureToggle`` with fixed settings. Create a new instance to apply new settings.
 
+    >>> from pragmatic_ddd.application.configuration import MappingConfigurationSource
+    >>> settings = MappingConfigurationSource(
+    ...     {"feature.new-pricing.state": "rollout", "feature.new-pricing.allow": "shop-42"}
+    ... )
+    >>> features = ConfigurableFeatureToggle.bind(settings, ["new-pricing"])
+    >>> features.is_enabled("new-pricing", subject_id="shop-42")
+    True
+
+    Without a ``subject_id``, a feature in rollout is off. Evaluate a feature once for each
+    operation, because settings can differ between processes. A misspelled environment variable can
+    silently leave a feature off.
+
     Attributes:
         features: The config of each feature by name. Querying any other name is an error.
     """

@@ -78,6 +78,25 @@ class ExternalCall(Generic[RequestT, SentT, ReceivedT, ResultT]):
     other exception is treated as a bug and propagates. The defaults cover only the standard
     library, so list your client's exceptions, or its timeouts will propagate too.
 
+    With httpx, ``not_sent`` is ``ConnectError``, ``ConnectTimeout`` and ``PoolTimeout``, and
+    ``no_answer`` is ``RequestError``. For an HTTP status, raise your own exception in ``call``: 429
+    is ``not_sent``, 408 and 5xx are ``no_answer``, and any other 4xx is ``refused``.
+
+    >>> charge = ExternalCall(
+    ...     system="billing",
+    ...     operation="charge",
+    ...     convert=lambda order_id: {"idempotency_key": order_id},
+    ...     call=lambda request: {"receipt": "R-1"},  # call your client here
+    ...     convert_back=lambda response: response["receipt"],
+    ... )
+    >>> IdempotentWriteGateway(charge).write("order-1")
+    'R-1'
+
+    A gateway makes one attempt, but a subscriber retries after any exception. List
+    ``AclRefusedError``, ``AclConversionError`` and ``AclOutcomeUnknownError`` in its
+    ``Retry(give_up_on=...)``. Make the call before you use the subscriber's session, so that no
+    database lock is held while you wait.
+
     Attributes:
         system: The name of the system, such as ``billing``.
         operation: The name of the operation, such as ``charge``.

@@ -24,6 +24,8 @@ class IntegrationEvent(DomainEvent):
     Register it and subscribe to it like any other event. Declare only the body fields that you
     need; the rest are ignored.
 
+    ``envelope_of(event)`` returns the raw JSON and the metadata.
+
     Attributes:
         aggregate_id: The subject of the event, empty by default. Like ``event_id``,
             ``operation_code``, ``aggregate_version`` and ``event_index``, it is taken from the

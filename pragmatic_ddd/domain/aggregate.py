@@ -167,6 +167,9 @@ class AggregateRoot(Entity):
     def add_broken_rule(self, message: MessageCode, **parameters: object) -> None:
         """Record a broken rule without raising, so that later rules are also checked.
 
+        A unit of work or a session with an outbox then raises ``BrokenRuleAggregateError`` on
+        commit. Other sessions ignore recorded rules, and ``merge`` does not copy them.
+
         Raises:
             TypeError: ``message`` is not a ``MessageCode``, or the parameters do not match it.
         """

@@ -38,7 +38,16 @@ class OperationRegistry:
     A duplicate code raises ``TypeError`` when the class is defined.
 
     Every registry also accepts the built-in operations ``NEW`` and ``DELETE``, whose codes are
-    their names. A registry may use these names or codes for operations of its own.
+    their names. A registry may use these names or codes for operations of its own. Neither is
+    recorded automatically.
+
+    Pass the registry as an aggregate's class keyword ``operations=``, and call
+    ``self.record_operation(OrderOperations.PAY)`` before ``collect_event``. The code becomes the
+    event's ``operation_code`` and the header ``operation-code``. Without a registry, operations are
+    optional and any code is accepted.
+
+    A commit clears ``triggered_operations``, and so does a rollback for a loaded aggregate. Rolling
+    back a savepoint discards its events but keeps its operations.
     """
 
     NEW = EntityOperation("NEW", "created")

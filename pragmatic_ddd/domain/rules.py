@@ -166,6 +166,14 @@ class EntityRule(Generic[ModelT]):
         )
         ORDER_RULES.check(order).raise_if_broken()
 
+    To have a command's commit check the rules, call ``work.register(order, rule=ORDER_RULES)``. A
+    change rule then needs ``old_of``, even for a new aggregate. Rules can also check other values:
+
+    >>> TOO_MANY = MessageCode("shop.basket.too-many", "at most 3 lines")
+    >>> rules = EntityRule(RuleItem(TOO_MANY, lambda lines: len(lines) <= 3))
+    >>> rules.check(["cup"] * 5).broken_rules[0].text
+    'at most 3 lines'
+
     Attributes:
         items: The rules, passed as positional arguments. Each needs a unique message code.
         fail_fast: Whether a check stops at the first broken rule.

@@ -36,6 +36,9 @@ class ITrackable(Protocol):
 class Changes(Generic[KeyT, ItemT]):
     """The difference between a collection's loaded and current contents. Falsy if empty.
 
+    Write the changes in the order ``removed``, ``updated``, ``moved`` and ``added``. You need
+    ``moved`` only if you store positions.
+
     Attributes:
         added: New items, by current index or key.
         updated: Items whose values changed, by current index or key.
@@ -137,6 +140,16 @@ class TrackedList(list[ItemT], Generic[ItemT]):
     id. Replacing a value counts as a removal and an addition. Equal items are matched in order.
 
     Modify the list in place. It is not thread-safe.
+
+    >>> products = TrackedList(["teapot", "cup"])
+    >>> products[:] = ["cup", "kettle"]  # assigning a new list would end the tracking
+    >>> changes = products.changes()
+    >>> print(changes.removed, changes.moved, changes.added)
+    {0: 'teapot'} {1: 0} {1: 'kettle'}
+    >>> products.accept_changes()  # after saving
+
+    It detects changes inside attrs classes, dataclasses, lists, dicts and sets, and assumes that
+    other nested values are immutable.
 
     Args:
         loaded: The stored items. For a new aggregate, start empty and append.

@@ -65,6 +65,10 @@ def _positive(_: object, attribute: "attrs.Attribute[Any]", value: object) -> No
 class AggregateMessageEnvelope:
     """A message about an aggregate, with the metadata that a receiver needs to process it.
 
+    Java's ``schemaVersion``, ``sourceEventId`` and ``causeOperation`` correspond to
+    ``message_version``, ``message_id`` and the header ``operation-code``. Put Java's sender code in
+    ``headers``.
+
     Attributes:
         message_id: Stays the same on redelivery. Receivers deduplicate by it.
         message_type: Stable name of the message, such as ``shop.order-paid``.

@@ -18,6 +18,23 @@ _TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|(?P<open>[{\[])|(?P<close>[}\]])', r
 class ForeignMessage:
     """The argument of a topic's decoder.
 
+    Its attributes depend on the broker:
+
+    - On Kafka, ``id`` joins the partition, offset and timestamp. A tombstone has an empty body.
+    - On RabbitMQ, ``id`` is the ``message_id``. The group binds to a durable topic exchange with
+      ``#``. For another kind, create the binding yourself and set ``rabbitmq.topology = check``.
+    - On Redis, ``id`` is the entry id. The field ``data`` is the body, and the others are headers.
+    - On RocketMQ, ``id`` is the message id, ``key`` is the first key, and the header is ``TAGS``.
+
+    The decoded event's id becomes ``<topic>:<event name>:<event_id>``, so ``event_id`` needs to be
+    unique only within one topic and event type. If it is omitted, or is a null as text, such as
+    ``"None"``, it is derived from ``id``. If that is empty too, the message becomes a dead letter.
+    An id that only contains a null, such as ``payment-None``, is kept with a warning.
+
+    CloudEvents on the same topic bypass the decoder, and events that you publish there are
+    CloudEvents. RocketMQ's gRPC adapter rejects those, because it could not keep their order. A
+    topic with a format supports neither ``inbox="watermark"`` nor delayed non-durable subscribers.
+
     Attributes:
         body: The body.
         topic: The topic that it was sent to.

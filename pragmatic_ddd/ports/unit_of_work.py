@@ -22,6 +22,10 @@ class DryRunResult:
 
     A dry run cannot detect database errors, such as version conflicts or duplicate keys.
 
+    It checks invariants on the objects in memory, so a loaded collection misses a child that was
+    added by its foreign key. Side effects of the logic, such as API calls, also happen in a dry
+    run.
+
     Attributes:
         refusal: The domain error that the commit would have raised, or ``None``.
     """

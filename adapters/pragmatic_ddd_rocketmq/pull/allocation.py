@@ -6,6 +6,9 @@ id format and both strategies must therefore stay the same in all releases.
 Java's and librocketmq's strategy leaves queues unread while members have different routes or
 topics. A group of only built-in consumers avoids that: their ids name their topics, and they divide
 each broker's queues separately.
+
+An id grows by seven characters for each topic. ``mqadmin consumerStatus`` uses it as a file name,
+so with more than about 20 topics, select one member with ``-i``.
 """
 
 import hashlib

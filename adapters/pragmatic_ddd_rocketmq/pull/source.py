@@ -1,4 +1,9 @@
-"""The consumer engine's message source: it follows the routes, and runs a reader per broker."""
+"""The consumer engine's message source: it follows the routes, and runs a reader per broker.
+
+The consumer is not ready while a topic is missing, a broker is unreachable or denies access, or a
+queue cannot be read. It stays ready while it waits for another member's lock. Once the name servers
+have forgotten a stopped broker, it warns and becomes ready again if its topics have other brokers.
+"""
 
 import datetime as dt
 import logging

@@ -145,6 +145,13 @@ def _sort_keys(keys: Iterable[sa.SQLColumnExpression[Any]]) -> tuple[SortKey, ..
 class Keyset:
     """Sort keys that define a total order: no two rows have the same values.
 
+    Sort by immutable columns, because a row whose key changes can repeat or be skipped. Index the
+    keys in their sort directions. With mixed directions or nullable keys, the index narrows the
+    search by the first key only.
+
+    For decimals on SQLite, use ``ExactDecimalType``. On MySQL, cast a quotient or an average to
+    ``Numeric``, which is not checked in raw SQL or views.
+
     Attributes:
         keys: Columns or expressions as for ``order_by``, optionally with ``.desc()`` or
             ``.nulls_last()``. They must include all columns of a primary key or of a UNIQUE
@@ -296,6 +303,22 @@ class OrderedQuery(Generic[RowT]):
 
     It holds no session, so create it once and reuse it. With an ``AsyncSession``, call
     ``await session.run_sync(query.page, request)``.
+
+    >>> orders = sa.Table("orders", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
+    >>> newest = OrderedQuery(sa.select(orders), Keyset([orders.c.id.desc()]), lambda row: row.id)
+    >>> with sa.create_engine("sqlite://", poolclass=sa.NullPool).begin() as connection:
+    ...     orders.create(connection)
+    ...     _ = connection.execute(sa.insert(orders), [{"id": 1}, {"id": 2}, {"id": 3}])
+    ...     page = newest.page(connection, PageRequest(number=1, size=2))
+    ...     first = newest.scroll(connection, limit=2)
+    ...     second = newest.scroll(connection, after=first.position, limit=2)
+    >>> page.rows, page.total, second.rows
+    ((3, 2), 3, (1,))
+
+    With ``page``, later pages get slower, and concurrent writes can repeat or skip rows. The total
+    comes from a separate statement, which may see newer rows. ``scroll`` stays fast, and returns
+    each row that exists throughout exactly once, but only goes forward. To give clients its
+    position as a cursor, use ``ScrollPositionSigner``.
 
     Attributes:
         statement: A SELECT without LIMIT, OFFSET or DISTINCT. Its ORDER BY is replaced. To scroll

@@ -31,6 +31,14 @@ EventT = TypeVar("EventT", bound=DomainEvent)
 class BroadcastSubscriber(Generic[EventT]):
     """Sends one message per event, using the event id as the message id.
 
+    The message inherits the event's position, its correlation and causation ids and its trace
+    context. Increase ``message_version`` for an incompatible change. While both versions are in
+    use, send them as different message types. The ``event.topic`` settings do not apply.
+
+    ``app.messenger`` works only while the application runs with at least one role. It blocks until
+    the broker confirms, so an ``async def`` must call it through ``asyncio.to_thread``. Without an
+    ``Application``, use ``BrokerBroadcastMessenger(event_manager)``.
+
     Attributes:
         messenger: Sends the messages.
         topic: The destination topic.

@@ -49,6 +49,11 @@ class OutboxUnitOfWork(RepositoryUnitOfWork):
     If the thread already has an open transaction, ``commit`` joins it. The events are then left
     to the relay, because the outer transaction may still be rolled back.
 
+    It is for repositories that cannot use a session, and run their SQL on
+    ``transactions.connection``. With an ``Application``, pass ``app.store.transactions``,
+    ``app.store`` and ``app.outbox.encoding``. Delete an aggregate through ``remove`` and not
+    through its repository, or the commit may try to save it.
+
     Attributes:
         transactions: Provides the local transaction, which the repositories must join. A SQL store
             joins it if both use the same engine. Otherwise a warning is logged.

@@ -62,6 +62,9 @@ def _check_secret(_: object, attribute: "attrs.Attribute[bytes]", value: object)
 class ScrollPositionSigner:
     """Converts scroll positions to signed tokens and back.
 
+    Give clients ``text(position)``, and read it back with ``position(text)``. A token is not
+    encrypted, so clients can read its sort keys.
+
     Attributes:
         secret: At least 16 random bytes, shared by all processes that serve the same clients.
             Changing it invalidates all existing tokens, so clients must restart scrolling.

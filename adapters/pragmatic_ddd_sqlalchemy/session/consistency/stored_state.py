@@ -46,6 +46,13 @@ def stored_state(aggregate: AggregateT) -> AggregateT | None:
     copy before it runs the registered logic. If the session has already flushed by then, the read
     takes a second connection. The copy is read once per transaction.
 
+    The second connection does not share session variables, such as ``search_path``. If the pool is
+    full, a temporary connection is opened. For a command that joins a transaction, the copy
+    includes that transaction's earlier changes.
+
+    Compare references to other aggregates by their foreign keys. On an ``AsyncSession``, call this
+    function through ``run_sync``.
+
     Returns:
         A copy for reading only, or ``None`` for a new aggregate. Its columns, children and
         many-to-many collections are loaded, except for write-only and dynamic relationships.
