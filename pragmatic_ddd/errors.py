@@ -546,6 +546,10 @@ class CommitOutcomeUnknownError(OutboxStoreError):
     """A commit was not confirmed: the change and its events are both stored, or neither is.
 
     A retry could apply the change twice. Reload the aggregate and check first.
+
+    A unit of work also raises it for a database error in an ``after_commit`` listener. If the
+    driver has raised an error of its own, such as asyncpg's ``TimeoutError``, an ``except`` clause
+    for that matches too, so catch this class first.
     """
 
     retryable: ClassVar[bool] = False

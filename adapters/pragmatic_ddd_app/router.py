@@ -152,6 +152,9 @@ class DeclaresSubscribers(ABC):
         order for each aggregate, but in no order between aggregates. It must take a session, and
         cannot raise events, set timers or broadcast.
 
+        An existing subscriber that becomes a read model under the same name keeps its rows, and
+        continues with new events. Its first rebuild needs ``--partial``.
+
         Args:
             name: The read model's name. Several handlers may share it.
             tables: The mapped classes or tables that only it writes. A rebuild empties them.

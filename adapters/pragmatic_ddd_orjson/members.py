@@ -2,6 +2,9 @@
 
 Both are written as a JSON object with one member per field, in the same format as a dataclass. The
 aliases, custom serializers and computed fields of a model do not affect the payload.
+
+A model with aliases needs pydantic 2.11. Extra attributes, changed private attributes and
+undeclared keys are rejected, because they would be lost. In an event, every field arrives as set.
 """
 
 import enum

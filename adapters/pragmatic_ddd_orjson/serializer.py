@@ -30,6 +30,17 @@ class OrjsonEventSerializer:
     a JSON object with members in field order. When deserializing, unknown members are ignored and
     fields with a default may be missing.
 
+    A scalar or a collection may be an instance of a subclass, and an ``int`` is accepted for a
+    ``float`` or a ``Decimal``. A ``Sequence`` is read as a list, and a ``Mapping`` as a dict.
+    ``Any`` accepts only JSON types.
+
+    JSON can be nested 254 levels deep when it is written, and 1,024 when it is read. Python's
+    limits on recursion and on the digits of an integer also apply. Parsing takes many times the
+    memory of the text, and a ``MemoryError`` is retried like any other failure.
+
+    If a class has a field with ``repr=False`` or a custom ``repr`` at any depth, errors about it
+    contain no values. A class's own ``__repr__`` does not have this effect.
+
     Attributes:
         registry: The classes that can be read. Writing needs no registration, but a class cannot
             use the name of a registered one.

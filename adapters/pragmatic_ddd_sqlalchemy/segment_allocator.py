@@ -4,6 +4,9 @@ Create each sequence once, in a migration or at start-up::
 
     allocator = SqlAlchemySegmentAllocator(engine)
     allocator.create("shop.order")
+
+A sequence is never created implicitly, because a misspelled one would restart at 1. On SQLite, keep
+the table in the application's file: another file could be restored out of sync with the data.
 """
 
 import asyncio

@@ -70,6 +70,11 @@ class AggregateRoot(Entity):
 
     SQLModel and Flask-SQLAlchemy do not pass these keywords on. Set the class attributes instead.
 
+    ``copy``, ``pickle`` and ``model_copy`` give a copy its own list of the pending events, unless a
+    session with an outbox has flushed them. ``attrs.evolve`` gives it none. Call
+    ``clear_work_unit_state`` on a copy that gets a new id. Cache a copy of a flushed aggregate only
+    if its transaction commits.
+
     Attributes:
         aggregate_name: The ``name`` keyword, as a class attribute.
         operation_registry: The ``operations`` keyword, as a class attribute.
@@ -131,6 +136,8 @@ class AggregateRoot(Entity):
 
         It compares with the version that the command has loaded, so its own changes do not count.
         If the command changes the aggregate, its commit also detects a later, concurrent change.
+
+        If a later transaction reuses the id of a deleted aggregate, the version starts at 1 again.
 
         Raises:
             TypeError: ``version`` is not an integer, or the class is mapped without a version.
@@ -205,6 +212,8 @@ class AggregateRoot(Entity):
         self, event: DomainEvent, *, operation: EntityOperation | str | None = None
     ) -> None:
         """Raise an event, to be stored atomically with the aggregate's next change.
+
+        Event ids are unique in the outbox, so collecting one event twice fails the commit.
 
         Args:
             event: A fact about this aggregate. Its mutable values are copied, so changing them
@@ -293,6 +302,8 @@ class AggregateRoot(Entity):
         The default does nothing. Override it to maintain totals, counters and denormalized values.
         Repositories and SQLAlchemy sessions with the outbox attached call it once for each write,
         possibly after ``version`` has been incremented.
+
+        On removal, its events are stored, but its changes and new children are not.
         """
 
     def clear_work_unit_state(self) -> None:

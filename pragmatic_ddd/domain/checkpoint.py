@@ -34,8 +34,15 @@ class Checkpoint:
     """The fields, children, value objects and pending events of an aggregate at one moment.
 
     Other aggregates and services are referenced but not restored, because they are shared: a
-    restored id generator would repeat its ids. "Refused commands" in
-    ``docs/reference/aggregate-state.md`` lists what counts as a service.
+    restored id generator would repeat its ids.
+
+    These objects count as services:
+
+    - An object that holds a ``threading`` lock and is not an entity.
+    - An object in a ``__transient__`` field, although a collection gets its earlier items back.
+    - An instance of the user's class without ``__eq__``, unless it is in a collection, a value
+      object or a mapped field.
+    - An object from another package, unless it is a collection or a value object.
     """
 
     def __init__(self, aggregate: AggregateRoot) -> None:

@@ -2,6 +2,10 @@
 
 Reading passes the stored fields to the constructor, so one that turns euros into cents does it
 twice. Writers therefore rebuild each instance of a class that has constructor code of the user's.
+
+A change that a correct program may make only logs a warning; see ``is_minor_change`` and
+``_may_be_refreshed``. The user's own ``composite`` is not checked, because SQLAlchemy constructs
+it.
 """
 
 import math

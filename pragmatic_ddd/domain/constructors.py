@@ -3,6 +3,13 @@
 The base class applies attrs before any decorator runs, and ``@dataclass`` keeps the constructor
 that it finds. So the declarations are translated for attrs, and the constructor is completed at its
 first use, when the decorators have run. A class without these features keeps that of attrs.
+
+Constant and collection defaults are set before a custom ``__init__`` runs. A default with another
+factory or a converter is set afterwards, unless the constructor has set the field.
+
+A subclass inherits a custom ``__init__`` if it adds no fields and no ``__attrs_post_init__``, or
+has the class keyword ``init=False``. A constructor that passes its fields on with
+``super().__init__(**kwargs)`` is not inherited.
 """
 
 import collections

@@ -34,6 +34,9 @@ def snapshot_of(event: EventT) -> EventT:
 
     Entities, mapped objects and objects that compare by identity are references: not copied. A
     copy of a mapped object would lack its expired and generated attributes.
+
+    Hashable objects are not copied either, except named tuples, attrs classes, dataclasses and
+    pydantic models.
     """
     for value in event.__dict__.values():
         kind = type(value)

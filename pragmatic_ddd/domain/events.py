@@ -283,6 +283,10 @@ class Job(_JobBase):
         class SendReceipt(Job, name="shop.send-receipt"):
             order_id: int
 
+    Unlike an event, a job may hold a naive ``datetime``, and a pydantic model in it keeps its unset
+    fields. The payload lists those in the model's member ``_unset``, so an upcaster that renames a
+    field must rename it there too.
+
     Attributes:
         aggregate_id: The job's key. Jobs with the same name and key run one at a time. By default,
             it is derived from the unique ``event_id``, so the job waits for no other.

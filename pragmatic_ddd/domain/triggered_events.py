@@ -48,7 +48,10 @@ class TriggeredEvents:
         self._items.append(factory)
 
     def snapshot(self) -> tuple[DomainEvent, ...]:
-        """Return the pending events, excluding deferred ones, without removing them."""
+        """Return the pending events, excluding deferred ones, without removing them.
+
+        The events are not copies, so do not modify their values.
+        """
         return tuple(item for item in self._items if isinstance(item, DomainEvent))
 
     def scheduled(self) -> dict[str, ScheduledEvent]:

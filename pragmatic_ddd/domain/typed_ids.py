@@ -1,6 +1,10 @@
 """Converts between an id of the user's own class and its text in events, keys and timers.
 
 Such a class is a subclass of ``str``, ``int`` or ``UUID``, or a value object.
+
+The text of a value object comes from its own ``__str__``, or else from its only field. It converts
+back even if ``__str__`` adds a fixed prefix or suffix, as in ``ORD-17``. The text of an id with
+several fields does not convert back, so a look-up needs the object.
 """
 
 import dataclasses

@@ -26,7 +26,7 @@ _PYRIGHT_PAGES = [
     _ROOT / "README.md",
     *sorted((_ROOT / "docs/tutorial").glob("*.md")),
     _ROOT / "docs/how-to/fork-and-gunicorn.md",
-    _ROOT / "docs/how-to/model-a-domain.md",
+    _ROOT / "docs/how-to/aggregates.md",
     _ROOT / "docs/how-to/structure-handlers.md",
     _ROOT / "docs/how-to/subscribe-to-events.md",
     _ROOT / "docs/how-to/use-async-sqlalchemy.md",

@@ -2,6 +2,12 @@
 
 The model holds no server address and no setting other than topics and the group, so no export can
 contain a password.
+
+Every known event counts as published, except an ``IntegrationEvent``, a Java event outside
+``send_to``, and one that all its subscribers take from other topics. A saga's timeout therefore
+needs ``topic={Timeout: None}`` to be left unpublished. Broadcasts have no schema, and direct calls
+of the messenger are not listed. A serializer that overrides ``serialize`` needs its own
+``schema_of``.
 """
 
 import dataclasses

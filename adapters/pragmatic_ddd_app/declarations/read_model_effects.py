@@ -1,4 +1,7 @@
-"""Keeps a read model's handler from doing what a rebuild would repeat."""
+"""Keeps a read model's handler from doing what a rebuild would repeat.
+
+It cannot detect textual SQL, other connections or calls to other systems.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar

@@ -1,4 +1,8 @@
-"""Compares an application's event classes with a lock file, and updates the lock."""
+"""Compares an application's event classes with a lock file, and updates the lock.
+
+Accepting a break that does not exist fails, so that ``--forget`` or ``--consumers-ready`` cannot
+stay in a script and hide a later one. Against a producer's file, a lost value is only a warning.
+"""
 
 import enum
 import json

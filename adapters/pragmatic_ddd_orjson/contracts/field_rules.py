@@ -1,4 +1,11 @@
-"""The defaults and constraints of an event's fields, which affect decoding but not its schema."""
+"""The defaults and constraints of an event's fields, which affect decoding but not its schema.
+
+Another default breaks the stored events that lack the field. A tighter constraint breaks stored
+events too, unless a new version converts the lock's examples. A looser one breaks consumers.
+
+A default factory is called only if it is a built-in type, so a change in any other goes unnoticed.
+The user's own validators are checked only through examples and the samples of older versions.
+"""
 
 import contextlib
 import dataclasses

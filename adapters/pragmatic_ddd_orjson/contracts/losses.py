@@ -1,4 +1,8 @@
-"""Changes after which payloads still decode, but to other values than were written."""
+"""Changes after which payloads still decode, but to other values than were written.
+
+This is a heuristic. It misses a misspelled key with a fallback, a rename that is spread over two
+locks, and a renumbered enum in a renamed field.
+"""
 
 import contextlib
 import itertools

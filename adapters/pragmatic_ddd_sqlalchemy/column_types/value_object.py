@@ -47,6 +47,10 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
     ``None`` is stored as NULL. To filter on a field, use
     ``column["currency"].as_string() == "EUR"``.
 
+    The order of a dictionary's keys is not stored. On PostgreSQL, NUL characters and floats of 1e16
+    or more are rejected, because ``JSONB`` cannot store the former and returns the latter as
+    integers.
+
     Args:
         codec: Converts values to and from JSON.
 

@@ -48,6 +48,18 @@ def map_aggregate(
     ``list`` of them, is loaded, saved and deleted with its parent. A list keeps its order in the
     children's column ``position``.
 
+    If a child has its own field ``position``, your code sets it. If its id is unique only within
+    its parent, add the foreign key to its primary key. The foreign key of a single child can be
+    unique, unless two parents exchange their children in one transaction.
+
+    A value object in several columns is built and validated at each read, and ``filter_by`` can
+    compare it as a whole. A value object with one field can also use a column that has the
+    attribute's name and that field's type.
+
+    The constructor takes a field ``_owner`` as ``owner=``. For type checkers, declare it with
+    ``attrs.field(alias="owner")``. An attribute without an annotation is found in the source of the
+    class, if that is available.
+
     Args:
         root: The class of the aggregate root.
         table: Its table, with an integer column ``version``.

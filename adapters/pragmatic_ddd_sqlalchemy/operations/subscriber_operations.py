@@ -401,6 +401,9 @@ class DeliveryOperations:
         """End a pause, whether an operator or an error has caused it.
 
         It also cancels the load of a read model, if that has failed before it changed anything.
+
+        A rebuild with ``partial`` cannot be cancelled. To cancel a first load, deploy a release
+        without the read model, and wait until its retry is 30 seconds overdue.
         """
         self._transactions.write(self._cancel_failed_load)
         self._update(is_paused=0, probe_at=None, pause_error=None)

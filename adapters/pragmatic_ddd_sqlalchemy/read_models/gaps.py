@@ -1,6 +1,10 @@
 """Finds the reasons why a load may not reproduce a read model.
 
 Completeness cannot be proved, because row ids and versions both have legitimate gaps.
+
+The history counts as starting late if its lowest row id is above 1, or above
+``auto_increment_increment`` on MySQL and MariaDB. A first transaction that was rolled back also
+causes that. An earlier partial rebuild does not exempt later ones.
 """
 
 import json

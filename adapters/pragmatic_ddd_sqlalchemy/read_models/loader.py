@@ -4,6 +4,11 @@
 2. Copy the history. An event that is sent later is stored for the subscriber as a live one.
 3. Put each event at the front of its queue.
 4. Empty the tables and resume the subscriber, unless it has handled anything since step 1.
+
+A rebuild therefore ends an earlier pause. While a load makes progress, the status and the metrics
+report no pause, and measure the backlog's age from the latest progress, so alerts fire only if it
+stalls. A partial rebuild skips a waiting event that the history lacks, because it would run out of
+order.
 """
 
 import contextlib

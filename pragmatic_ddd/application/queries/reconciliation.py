@@ -43,6 +43,10 @@ class ReconcileOutcome(enum.Enum):
 class Reconciler:
     """Keeps one read model consistent with the aggregates of one type.
 
+    Call it outside a transaction, whose locks could block the repair. With an async engine, call it
+    through ``pragmatic_ddd_app.run_sync``, and let its parts use ``app.session().sync_session`` and
+    ``engine.sync_engine``.
+
     Attributes:
         read_model: The name used in errors, logs and ``dedup``, such as ``order_summary``.
         aggregates: Looks up aggregate versions. A repository implements this port.

@@ -5,6 +5,14 @@ a handler can reach. Before a flush, it compares them with their snapshots and f
 columns. From then on, such a change behaves like an assignment.
 
 Every flush compares every tracked object, so the size of a transaction never changes a result.
+
+Filling a cache inside a value counts as a change, unless it is a ``functools.cached_property``. So
+does ``set_committed_value``; use ``refresh`` instead. A composite of nested dataclasses is compared
+only if it defines ``__composite_values__``.
+
+A plain session frees the unchanged aggregates of a query with the execution option ``yield_per``.
+To change one later, the caller must keep the aggregate, and not only one of its values. Calling
+``yield_per`` on the result frees nothing.
 """
 
 import contextlib

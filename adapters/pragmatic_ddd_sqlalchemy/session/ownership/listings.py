@@ -1,4 +1,9 @@
-"""The parents that have listed each child in a transaction, and the commit's decision."""
+"""The parents that have listed each child in a transaction, and the commit's decision.
+
+``Session.delete``, an assigned foreign key and a parent that is set to ``None`` take precedence
+over a list that still shows the child. Many-to-many links, and a child's parents in different
+relationships, follow SQLAlchemy's rules.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Iterable

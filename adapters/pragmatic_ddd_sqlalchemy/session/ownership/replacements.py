@@ -1,4 +1,9 @@
-"""Finds the deleted objects whose primary key or unique value another object takes."""
+"""Finds the deleted objects whose primary key or unique value another object takes.
+
+The old row is deleted first only if the ``Table`` declares the unique constraint or index. The
+database checks each row, so it still rejects two children that exchange their values, and a flush
+while the old and the new child are both listed.
+"""
 
 import contextlib
 import copy

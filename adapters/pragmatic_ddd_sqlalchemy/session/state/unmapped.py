@@ -3,6 +3,10 @@
 A hand-written repository stores their state, and the session stores their events. The session
 cannot see those writes, so it relies on the version: a repository advances it with each write. An
 aggregate that still has the version at which it collected its last event has not been saved since.
+
+A rollback returns an aggregate to the state in which it was first added, with the events that it
+had then and its old version, so another unit of work can save it. If the database generates its id,
+the repository must flush and copy the id to it, for ``collect_event_later``.
 """
 
 from collections.abc import Iterator

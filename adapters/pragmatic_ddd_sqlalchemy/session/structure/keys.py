@@ -2,6 +2,9 @@
 
 An event's ``aggregate_id`` is always text, which PostgreSQL does not compare with an integer, and
 which SQLAlchemy cannot bind as a UUID on SQLite.
+
+The user's own ``TypeDecorator`` receives the text unchanged. If it rejects the text, and ``id`` is
+annotated as a value object with one field, it receives that object instead.
 """
 
 import contextlib

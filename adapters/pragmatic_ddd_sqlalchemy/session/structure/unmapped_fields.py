@@ -2,6 +2,9 @@
 
 They only cause warnings, because an attribute may also be a constant or a temporary value. Nothing
 here configures a mapper: if a model is not imported yet, that would break the mapping permanently.
+
+A ``ClassVar``, a ``cached_property``, an attribute that a reconstructor sets, and an attribute of a
+base class from another package are not reported.
 """
 
 import ast

@@ -4,6 +4,10 @@ The rows are copied as they are stored. Inserting the objects again would apply 
 and column types a second time, and would not know the rows of other tables.
 
 A copy is rarely needed. If it cannot be made, the deletion proceeds, and only a restoration fails.
+
+That happens if the rows exceed the limits in ``allowance``, if the user cannot read and lock all of
+them, or if the database has a column or a cascading table that the ``MetaData`` lacks. On SQLite, a
+restoration also fails if a new row has taken the id, which ``sqlite_autoincrement=True`` prevents.
 """
 
 from collections import defaultdict
