@@ -84,11 +84,13 @@ def test_its_tests_pass_without_touching_its_database(project: Project) -> None:
 @pytest.mark.parametrize(
     ("database", "has_broker"),
     [
-        pytest.param("mariadb", True, marks=pytest.mark.service("mariadb", "rocketmq")),
+        ("sqlite", False),
+        pytest.param(
+            "mariadb", True, marks=[pytest.mark.service("mariadb", "rocketmq"), pytest.mark.slow]
+        ),
         pytest.param(
             "postgresql", False, marks=[pytest.mark.service("postgresql"), pytest.mark.slow]
         ),
-        pytest.param("sqlite", False, marks=pytest.mark.slow),
     ],
 )
 def test_a_worker_handles_the_orders_of_the_web_server(
