@@ -1,4 +1,10 @@
-"""Takes services from a container other than punq, through ``Application(container=function)``."""
+"""Takes services from a container other than punq, through ``Application(container=function)``.
+
+The function takes the ``MessageContext``, which is ``None`` for a command outside a handler, and
+optionally the session. It returns a context manager that yields an object with ``get(type)``, and
+both can be sync or async. Each attempt has one scope, which closes before the commit. ``get``
+receives the type without its ``Annotated`` metadata.
+"""
 
 import contextlib
 import functools

@@ -36,6 +36,11 @@ def enqueue(
     With ``after`` or ``at``, it replaces the scheduled job with the same name and key, if any.
     A job without a key replaces nothing.
 
+    A job without a key has a generated ``aggregate_id``, which ``cancel_job`` accepts. A copy that
+    is scheduled while the original waits gets another key. A copy without a delay shares the key,
+    so a failure of the original blocks it. If a handler enqueues its own job again, that job keeps
+    only the propagated headers.
+
     Args:
         session: A session, which may be async or scoped, or a unit of work. No statement is sent
             before its commit, so there is nothing to await.

@@ -72,6 +72,26 @@ class DeclaresSubscribers(ABC):
         annotation names: a session, a unit of work, the ``MessageContext``, or a service from the
         application's container.
 
+        An attempt fails if the handler or its condition raises anything, even ``SystemExit``, or if
+        the handler returns a future or a generator. Each attempt has a new ``contextvars`` context.
+        Two subscribers of one event cannot name different topics.
+
+        A name has at most 200 characters. ``concurrency`` and ``batch_size`` are at most 1,000,
+        ``delay`` 3,650 days, and ``timeout`` 30 days. A batch ends at about 8 MiB of payloads.
+        ``RetryLater`` splits it as a failure does, so prefer ``rate_limit`` or ``pause_on``.
+
+        With ``allow_commit``, the database transaction continues after ``commit()``:
+
+        - Locks stay held. On PostgreSQL, ``SET LOCAL`` stays in effect, and ``now()`` keeps
+          returning the transaction's start.
+        - Broken rules, deferred events and deferred constraints are evaluated when the handler
+          returns.
+        - SQLAlchemy calls commit listeners for savepoints too. One that must wait for the real
+          commit should return early if ``session.in_nested_transaction()``.
+        - On MySQL and MariaDB, ``READ COMMITTED`` replaces the default isolation level, so that
+          later reads are fresh. A level that you set on the engine or the server still applies.
+        - ``session.close()``, or a commit of the session's connection, fails the attempt.
+
         Args:
             name: The subscriber's name, unique for each event. It is stored with an inbox or
                 ``durable=True``, so keep it stable.
@@ -248,6 +268,13 @@ class DeclaresSubscribers(ABC):
         A tick waits for a running one, and replaces one that is waiting or has failed. It needs
         ``durable=True``, the ``cron`` extra, and a process with the ``relay`` role. A router's
         schedules are checked by the application that takes it.
+
+        The expression can also be ``@hourly``, ``@daily``, ``@midnight``, ``@weekly`` (on Sunday),
+        ``@monthly``, ``@yearly`` or ``@annually``. A range may end on Sunday, as in ``SAT-SUN``,
+        but no other range may wrap around. Quartz's ``?`` means any day, and needs named weekdays.
+
+        The rules of ``Application.recurring`` for ids and operators apply too. The job's subscriber
+        claims no work in advance, so give bulk jobs another subscriber and class.
 
         Args:
             name: A stable name, such as ``clean-up``. It is also the job's key.

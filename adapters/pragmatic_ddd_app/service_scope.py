@@ -2,6 +2,12 @@
 
 punq has no public way to read a registration's scope. To find a singleton that keeps a value of
 one call, such as its session, a service is therefore created twice, and the trials are compared.
+
+That check uses a placeholder ``MessageContext`` and no middleware, and does not see global or class
+variables. A service that takes the ``punq.Container`` receives the call's child container. It must
+not be a singleton, or it would keep the container of the check. What it resolves is checked at the
+first use, except for a ``resolve`` with keyword arguments. It should register only with
+``instance=``, because punq never frees a child's singletons.
 """
 
 import contextlib

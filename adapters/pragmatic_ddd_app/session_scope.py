@@ -44,6 +44,11 @@ class SessionScope:
     scoped session is that one instead, and the handler must not commit it. After a timeout or a
     skip, every commit raises.
 
+    A handler can have one ``SessionScope``, which runs inside ordinary middleware wherever it is
+    listed. To call ``app.execute``, the handler needs a session parameter. Async handlers cannot
+    use a thread-local session, because they would share it. After a timeout, a session with real
+    commits keeps its locks until the handler ends; use ``app.session()`` to record the timeout.
+
     Attributes:
         scoped: A ``scoped_session`` or an ``async_scoped_session``.
     """

@@ -54,6 +54,13 @@ current_events: ContextVar[Sequence[DomainEvent]] = ContextVar("events", default
 class MessageContext:
     """The message that a subscriber is handling.
 
+    ``was_interrupted`` stays true after later failures and replays. A lost lease, an exhausted pool
+    and a cancellation other than by the timeout set it too. It is set for all events of an
+    interrupted batch, and for a cron tick or ``latest_only`` event that replaces an interrupted
+    one. It is not a lock: a process that stalls just before a call can still start that call,
+    without the flag, after another process has taken over. To test a handler, pass it
+    ``MessageContext(event=job, subscriber="import", was_interrupted=True)``.
+
     Attributes:
         event: The event.
         subscriber: The subscriber's name.

@@ -266,6 +266,8 @@ class AggregateRoot(Entity):
         The timer is stored atomically with the aggregate's next change. Its event gets a new
         ``event_id``, its due time as ``occurred_at``, and no aggregate version.
 
+        The payload and headers are fixed at the commit. The longest delay is 36,500 days.
+
         Args:
             event: An event of this aggregate, or a factory as for ``collect_event_later``.
             name: Identifies the timer within the aggregate. An existing one is replaced.

@@ -35,6 +35,12 @@ class SagaStep:
 def starts_with(key: KeyFunction, *, restart: bool = False) -> Callable[[MethodT], MethodT]:
     """Mark a saga method that creates the instance, unless it exists.
 
+    A restart reuses the instance's row, and also works after ``durable.saga-retention``. Columns
+    return to their defaults or to ``NULL``, but a required column without a default keeps its
+    value. Triggers and listeners for an ``INSERT`` do not run. Child rows are deleted or unlinked,
+    unless their relationship has ``info={"pragmatic_ddd.child": False}``. Any starting event that
+    is not a duplicate begins a new run, even a late or replayed one.
+
     Args:
         key: See ``handles``.
         restart: Whether the event starts a completed instance again, with fresh state. Otherwise
@@ -49,6 +55,12 @@ def handles(
     key: KeyFunction, *, if_missing: Literal["wait", "ignore"] = "wait"
 ) -> Callable[[MethodT], MethodT]:
     """Mark a saga method that handles the events that its parameter's annotation names.
+
+    An event that has waited for the start is applied in the starting event's transaction. If its
+    method raises an exception, the starting event fails too.
+
+    A string key must be printable, without surrounding spaces. Write a UUID in lower case with
+    hyphens. A custom id column that rejects the text receives it as a UUID or an integer.
 
     Args:
         key: Takes the event and returns the saga's id: a string, an integer, a UUID or a typed id.
@@ -65,6 +77,10 @@ class Saga(AggregateRoot):
 
     Its methods take one event, change its state, and call ``collect_event``, ``schedule_event`` or
     ``complete``. An event that it schedules is a timeout, which only this instance receives.
+
+    A starting method sees each column's ``default``, but not its ``server_default``. With an async
+    engine, the methods run on the event loop, and must not block. Other code can add, complete or
+    delete a saga through a session, but must retry if a concurrent event causes a conflict.
     """
 
     @classmethod

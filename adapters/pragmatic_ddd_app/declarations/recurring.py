@@ -1,4 +1,8 @@
-"""Recurring events: a timer that moves to the next tick of a cron expression when it fires."""
+"""Recurring events: a timer that moves to the next tick of a cron expression when it fires.
+
+Only a schedule with a fixed time is adjusted to daylight saving time: neither its minute nor its
+hour starts with ``*``, and its seconds field, if any, is a single number.
+"""
 
 import copy
 import datetime as dt

@@ -5,6 +5,9 @@ From the outside in::
     SessionScope ─▶ middleware that takes the session ─▶ the user's container ─▶ the handler
 
 After a deadlock, these are entered again with a new session. Ordinary middleware is not.
+
+Middleware that takes the session ends after the flush and before the commit. It is skipped for a
+handler without a session, and must be synchronous for a ``def`` handler.
 """
 
 import contextlib

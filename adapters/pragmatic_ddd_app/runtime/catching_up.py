@@ -1,4 +1,8 @@
-"""Lets the events that have piled up in a downtime arrive before the timeouts that have too."""
+"""Lets the events that have piled up in a downtime arrive before the timeouts that have too.
+
+After a start or a database outage, timeouts wait for up to a minute. The broker's backlog is not
+measured, so the end of a long one can still arrive too late.
+"""
 
 import datetime as dt
 import functools

@@ -1,4 +1,8 @@
-"""Ends the process of the ``run`` command when an unfinished handler would keep it alive."""
+"""Ends the process of the ``run`` command when an unfinished handler would keep it alive.
+
+It does so three seconds after the lifespan's clean-up, and kills the children of
+``multiprocessing``.
+"""
 
 import contextlib
 import logging

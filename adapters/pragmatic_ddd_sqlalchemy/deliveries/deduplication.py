@@ -3,6 +3,8 @@
 A subscriber has one delivery per message id. Different events can share an id, as the broadcasts of
 one domain event do. The later one is then stored under an id that is derived from its own id, type
 and aggregate, so that its duplicates are dropped too.
+
+The header ``original-event-id`` then holds the received id. Payloads are not compared.
 """
 
 import enum

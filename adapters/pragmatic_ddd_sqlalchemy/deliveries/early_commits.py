@@ -8,6 +8,9 @@ mark only if all of this holds:
 - Its claim still holds the queue, so no other attempt and no successor has run.
 - No operator has revoked that claim to skip the delivery.
 - ``takeovers`` is unchanged. An erasure increments it, so that the payload does not come back.
+
+All events of a batch become dead letters, and a dependent subscriber may have run in the meantime.
+With a watermark or a custom inbox, nothing is restored, because the inbox would drop the retry.
 """
 
 import json

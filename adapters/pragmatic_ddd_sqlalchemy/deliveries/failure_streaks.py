@@ -4,6 +4,9 @@ Each later event supersedes the failing one and starts with fresh attempts, so t
 never have a dead letter or an old event. A superseded delivery keeps its ``failures`` and names its
 successor. A *streak* consists of an unfinished delivery and all that it has superseded, directly or
 not. It ends when that delivery succeeds, or an operator skips it.
+
+Failures that use no attempt count too, except for an uncounted ``RetryLater``. Only recently
+superseded deliveries are read, so a very busy subscriber can hide one failing aggregate.
 """
 
 import collections

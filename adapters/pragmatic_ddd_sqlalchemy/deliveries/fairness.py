@@ -15,6 +15,10 @@ the cost does not depend on the backlog or on the number of tenants.
 A queue that is released without a call, usually because the rate limit has no turn, goes in front
 of the line. The front of the line never moves back, which would put an import ahead of all waiting
 work.
+
+A queue belongs to the tenant of its first event. After each turn, it goes behind that tenant's
+other queues, so it advances slowly while the tenant has a backlog. With more than 10,000 tenants,
+some can get a second turn in a round.
 """
 
 import collections

@@ -12,6 +12,9 @@ the earliest event that it replaces, or each new event would send its aggregate 
 
 A successor also inherits the crashes of what it replaces, and so continues their isolation. The
 delivery with which that ends is not superseded: it blocks its queue until an operator acts.
+
+If an older event arrives after a newer one, both are handled. Aggregate versions decide which is
+newer, or else ``occurred_at``, and then the arrival. An alias counts as the same event type.
 """
 
 import datetime as dt

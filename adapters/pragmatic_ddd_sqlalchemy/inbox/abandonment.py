@@ -1,4 +1,9 @@
-"""Ends the transaction of an abandoned handler, and gives its place in the pool to others."""
+"""Ends the transaction of an abandoned handler, and gives its place in the pool to others.
+
+Behind a pooler, a running statement keeps its locks until it ends. On SQLite, a statement is
+interrupted unless it has returned a row, so an unread result keeps the write lock until it is
+closed or the handler ends.
+"""
 
 import asyncio
 import contextvars

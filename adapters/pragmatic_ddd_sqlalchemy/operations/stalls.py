@@ -1,6 +1,9 @@
 """Whether a subscriber's workers run, but finish none of its due work, as in a crash loop.
 
 Each start of a worker is a heartbeat, so only a success shows that it makes progress.
+
+A subscriber has stalled if, for five minutes, work has been due and a worker has run without a
+success. It has not stalled if it is paused, or if one call has been running for all that time.
 """
 
 import datetime as dt

@@ -5,6 +5,10 @@ serves all timeouts that were due when it began, and the next one decodes only n
 
 A held timeout keeps its due time, and its ``last_error`` names the event that it waits for. Queries
 for due timers pass over it while that delivery is unfinished, so waiting needs no scans or writes.
+
+A large backlog delays all timeouts by the time of that scan. Key functions run outside any
+middleware. While a serializer or codec is unavailable, the key is assumed to be the aggregate id,
+so a timeout can overtake an event with another key. A fired timer's event holds no timeout.
 """
 
 import datetime as dt

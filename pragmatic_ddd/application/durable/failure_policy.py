@@ -14,6 +14,9 @@
 
 The first line and an early commit apply to a whole batch. After any other failure, a batch is split
 in halves until the failing event is alone. A timeout also makes later batches smaller.
+
+A payload is invalid if the serializer raises ``EventDeserializationError``. Its other exceptions,
+and the network and file errors of codecs and upcasters, count as the handler's.
 """
 
 import datetime as dt

@@ -9,6 +9,8 @@ A crash does not show which event has caused it, so each one narrows the search:
     5         none: the event is a dead letter
 
 ``ClaimedDelivery.crashes`` counts recorded starts, so it is one less. No crash uses an attempt.
+
+The count starts again after a call that raises, a shutdown, a database outage or a replay.
 """
 
 import contextlib

@@ -1,4 +1,12 @@
-"""Renews the leases of a process, and records why they may expire."""
+"""Renews the leases of a process, and records why they may expire.
+
+If a lease expires during a call, the call's result is rejected, so that no later event overtakes
+the process that took over. Its success still counts if the handler has no session or inbox, and its
+job has no key or its subscriber has ``ordered=False``.
+
+A process that is killed during its shutdown does not count as crashed. The exception is SQLite,
+where it cannot record the shutdown while a handler holds the write lock.
+"""
 
 import datetime as dt
 import logging

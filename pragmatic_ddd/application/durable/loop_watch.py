@@ -2,6 +2,10 @@
 
 A thread sends the loop one callback at a time. While that callback is overdue, the timeouts of the
 calls on the loop do not advance, except that of the call whose task is running.
+
+While the loop is blocked, no events are claimed for async subscribers. The liveness check fails
+once the blocking call exceeds its timeout. If the blocking task is one that a handler has created,
+the longest timeout of the running calls applies. Without a timeout, the process stays live.
 """
 
 import asyncio

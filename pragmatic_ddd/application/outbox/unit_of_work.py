@@ -182,6 +182,9 @@ class OutboxRecorder:
     ) -> str:
         """Set a timer in the caller's transaction; see ``AggregateRoot.schedule_event``.
 
+        On a plain MySQL or MariaDB connection, set timers before you cancel any, or concurrent
+        transactions can deadlock.
+
         Returns:
             The new id under which the event is stored, and later published.
         """
