@@ -27,10 +27,9 @@ _PYRIGHT_PAGES = [
     *sorted((_ROOT / "docs/tutorial").glob("*.md")),
     _ROOT / "docs/how-to/fork-and-gunicorn.md",
     _ROOT / "docs/how-to/aggregates.md",
-    _ROOT / "docs/how-to/structure-handlers.md",
-    _ROOT / "docs/how-to/subscribe-to-events.md",
+    _ROOT / "docs/how-to/subscribers.md",
     _ROOT / "docs/how-to/use-async-sqlalchemy.md",
-    _ROOT / "docs/how-to/use-celery.md",
+    _ROOT / "docs/how-to/from-celery.md",
     _ROOT / "docs/how-to/use-flask.md",
 ]
 

@@ -9,12 +9,17 @@ from tests.support.script import ROOT
 
 @pytest.fixture
 def save_guide(tmp_path, monkeypatch):
-    """Save the program of a guide as ``shop.py`` in an empty working directory."""
+    """Save the program of a guide or its section as ``shop.py`` in an empty working directory."""
     monkeypatch.chdir(tmp_path)
 
-    def save(name):
+    def save(name, section=None):
+        page = ROOT / "docs" / "how-to" / f"{name}.md"
+        if section is not None:
+            _, rest = page.read_text(encoding="utf-8").split(f"\n## {section}\n")
+            page = tmp_path / "section.md"
+            page.write_text(rest.partition("\n## ")[0], encoding="utf-8")
         file = tmp_path / "shop.py"
-        file.write_text(program(ROOT / "docs" / "how-to" / f"{name}.md"), encoding="utf-8")
+        file.write_text(program(page), encoding="utf-8")
         return file
 
     return save
@@ -24,8 +29,8 @@ def save_guide(tmp_path, monkeypatch):
 def import_guide(save_guide, monkeypatch):
     """Run the program of a guide, and return it as a module."""
 
-    def run(name):
-        spec = importlib.util.spec_from_file_location("shop", save_guide(name))
+    def run(name, section=None):
+        spec = importlib.util.spec_from_file_location("shop", save_guide(name, section))
         assert spec is not None
         assert spec.loader is not None
         module = importlib.util.module_from_spec(spec)

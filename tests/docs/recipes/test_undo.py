@@ -12,7 +12,7 @@ _PATIENCE_SECONDS = 60
 
 @pytest.fixture
 def shop(import_guide):
-    shop = import_guide("undo-an-external-call")
+    shop = import_guide("recipes", "Undo an external call")
     shop.calls = []
     shop.warehouse.release = lambda key: shop.calls.append(("release", key))
     yield shop
@@ -45,7 +45,7 @@ def test_the_stock_is_released_after_a_crash(shop, tmp_path):
 
 
 def test_a_request_that_is_slower_than_the_undo_stores_no_order(shop):
-    def reserve_late(key, sku):
+    def reserve_late(key, product):
         wait_for(lambda: shop.calls, _PATIENCE_SECONDS, "the first release")
         shop.calls.append(("reserve", key))
 
@@ -54,7 +54,7 @@ def test_a_request_that_is_slower_than_the_undo_stores_no_order(shop):
 
     with shop.app:
         with pytest.raises(TimeoutError, match="reservation expired"):
-            shop.place_order("teapot")
+            shop.buy("teapot")
         wait_for(lambda: len(shop.calls) == 3, _PATIENCE_SECONDS, "the second release")
 
     assert [name for name, _ in shop.calls] == ["release", "reserve", "release"]
@@ -62,7 +62,7 @@ def test_a_request_that_is_slower_than_the_undo_stores_no_order(shop):
 
 
 def test_an_undo_that_has_fired_does_not_release_a_stored_order(shop):
-    def reserve_until_the_undo_has_fired(key, sku):
+    def reserve_until_the_undo_has_fired(key, product):
         _fire_the_undo(shop)
         wait_for(lambda: not shop.app.timers.search().entries, _PATIENCE_SECONDS, "the timer")
 
@@ -71,7 +71,7 @@ def test_an_undo_that_has_fired_does_not_release_a_stored_order(shop):
     expiry.pause()
 
     with shop.app:
-        shop.place_order("teapot")
+        shop.buy("teapot")
     expiry.resume()
     with shop.app:
         assert shop.app.wait_until_idle()

@@ -6,10 +6,10 @@ def crash_after_the_call():
 
     import shop  # from the current folder
 
-    def reserve(key, sku):
+    def reserve(key, product):
         print(key, flush=True)
         os._exit(9)
 
     shop.warehouse.reserve = reserve
     with shop.app:
-        shop.place_order("teapot")
+        shop.buy("teapot")
