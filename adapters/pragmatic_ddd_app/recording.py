@@ -32,6 +32,9 @@ def record_event(
     locks it ``FOR UPDATE``, or if the transactions do not overlap. The aggregate's name is the
     class attribute ``aggregate_name``, or else the table's name.
 
+    The event follows only its transaction or savepoint. A rollback discards it even if the object
+    is new, and ``expire``, ``refresh`` and ``expunge`` keep it.
+
     Args:
         session: A session, which may be async or scoped, or a unit of work. No statement is sent
             before its commit, so there is nothing to await.

@@ -66,6 +66,15 @@ def register_core_services(
     This function starts nothing. The application starts the event manager and the relay, and
     shuts down the eager publisher.
 
+    Without punq, create the two senders like this::
+
+        config = OutboxRelayConfig.bind(settings)
+        health = BrokerHealth()  # shared, so that both pause when either detects an outage
+        relay = OutboxRelay(store=store, publisher=events, config=config, health=health)
+        eager = EagerOutboxPublisher(
+            store=store, publisher=events, config=config, health=health, wake_relay=relay.wake
+        )
+
     Args:
         container: The application's container.
         headers: Returns extra headers for each stored event, such as correlation ids, trace

@@ -292,6 +292,9 @@ class OutboxTester:
         It rebuilds the read model from the test's events, in their own order and in up to 12
         others, and rolls each rebuild back. The orders are the same in every run.
 
+        Floats are compared to 12 digits. A batch handler gets one event per call, except in a
+        retry. An uncounted ``RetryLater`` is allowed if the event succeeds after the others.
+
         Args:
             read_model: The read model's name.
             ignore: The columns not to compare, such as generated ids, each as ``column`` or
@@ -336,6 +339,9 @@ class OutboxTester:
 
         The application's container is not changed. Its singletons are created anew, because they
         may hold the real service.
+
+        Starting the application checks its services, so call this first if the container lacks the
+        real one.
         """
         if self._subscriptions.context.host_container is not None:
             raise TypeError(

@@ -88,6 +88,12 @@ class OutboxInternals:
 class SqlAlchemyOutbox:
     """Stores the events of aggregates in the transaction that stores the aggregates.
 
+    A commit inserts the events with an ordinary statement, which ``before_cursor_execute``
+    listeners see, but ``before_execute`` listeners do not.
+
+    If a session without an outbox publishes its events itself, create it with
+    ``info={"pragmatic_ddd.handles_events": True}``, so that its commits are not reported.
+
     Attributes:
         store: The outbox store.
         encoding: How events are encoded.
@@ -147,6 +153,10 @@ class SqlAlchemyOutbox:
 
         In a session, events are inserted at commit, and discarded if their savepoint is rolled
         back. On a connection, each event is inserted immediately.
+
+        Use it for an event without a mapped object, as in ``recorder.record(aggregate_type,
+        aggregate_id, event)``. Such events have no version, so their order depends on a lock of the
+        aggregate's row. On a connection, take that lock first.
 
         Raises:
             UnitOfWorkError: This outbox is not attached to the session's sessionmaker.

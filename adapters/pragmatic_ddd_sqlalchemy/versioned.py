@@ -32,6 +32,9 @@ class Versioned:
     for existing rows and for inserts that bypass the ORM. A table without the server default needs
     no migration.
 
+    A bulk update by primary key, ``session.execute(update(Order), rows)``, needs the current
+    ``version`` in every row. An UPDATE with a WHERE clause neither checks nor increments it.
+
     Attributes:
         version: 1 after the INSERT. SQLAlchemy increments it with every UPDATE.
 

@@ -75,6 +75,14 @@ class AggregateRoot(Entity):
     ``clear_work_unit_state`` on a copy that gets a new id. Cache a copy of a flushed aggregate only
     if its transaction commits.
 
+    Type checkers derive the constructor from the annotations. With the keyword ``init=False``, they
+    use that of a declarative base instead. mypy, but not pyright, also needs it for a SQLModel
+    class that inherits fields.
+
+    ``jsonable_encoder``, ``model_dump`` and ``asdict`` omit the pending events. If you serialize
+    ``vars()`` yourself, skip the names that start with ``_sa_``. For a declarative class,
+    ``attrs.has`` is false, and ``attrs.asdict`` sees only ``id`` and ``version``.
+
     Attributes:
         aggregate_name: The ``name`` keyword, as a class attribute.
         operation_registry: The ``operations`` keyword, as a class attribute.

@@ -79,6 +79,13 @@ def _check_archive(_store: object, _field: object, archive: sa.Table | None) -> 
 class SqlAlchemyOutboxStore:
     """Stores outbox messages in a database table. Thread-safe.
 
+    With an ``AsyncEngine``, call ``close`` after the relay has stopped, and on SQLite, first pass
+    its ``sync_engine`` to ``make_sqlite_safe``. If its connector belongs to your event loop, call
+    ``use_running_loop``, and stop the relay and close the store with ``asyncio.to_thread``.
+
+    The store's transactions use ``READ COMMITTED``. If a MySQL proxy drops that level, they lose
+    and reorder nothing, but take gap locks, which lowers throughput.
+
     Attributes:
         engine: The engine for the store's short transactions. A forked child starts with an empty
             pool, so it never uses its parent's connections. With an ``AsyncEngine``, the methods

@@ -180,6 +180,8 @@ class OutboxRelay:
 
         The number of SQL statements does not depend on the size of the batch.
 
+        If you call this instead of starting the relay, also call ``run_maintenance``.
+
         Raises:
             RuntimeError: The relay is already running, in this thread or another.
             ConfigurationError: The outbox belongs to another destination.
