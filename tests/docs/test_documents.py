@@ -1,6 +1,7 @@
 """The code in the documentation runs and type-checks, and its links resolve."""
 
 import ast
+import json
 import re
 import subprocess
 import sys
@@ -25,12 +26,11 @@ _PAGES_WITH_CODE = [page for page in _PAGES if python_blocks(page)]
 _PYRIGHT_PAGES = [
     _ROOT / "README.md",
     *sorted((_ROOT / "docs/tutorial").glob("*.md")),
-    _ROOT / "docs/how-to/fork-and-gunicorn.md",
+    _ROOT / "docs/how-to/fastapi.md",
+    _ROOT / "docs/how-to/flask-and-scripts.md",
     _ROOT / "docs/how-to/aggregates.md",
     _ROOT / "docs/how-to/subscribers.md",
-    _ROOT / "docs/how-to/use-async-sqlalchemy.md",
     _ROOT / "docs/how-to/from-celery.md",
-    _ROOT / "docs/how-to/use-flask.md",
 ]
 
 # Starlette's test client prefers httpx2 to the locked httpx.
@@ -173,7 +173,11 @@ def test_the_getting_started_pages_pass_pyright(tmp_path: Path) -> None:
     pytest.importorskip("pyright")
     programs = _write_programs(_PYRIGHT_PAGES, tmp_path)
     # The default rules, as in a reader's project, without the slow inference of Celery's types.
-    (tmp_path / "pyrightconfig.json").write_text('{"useLibraryCodeForTypes": false}')
+    config = {
+        "useLibraryCodeForTypes": False,
+        "extraPaths": [str(_ROOT / "examples/fastapi_service")],
+    }
+    (tmp_path / "pyrightconfig.json").write_text(json.dumps(config))
 
     done = subprocess.run(
         [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, *programs],

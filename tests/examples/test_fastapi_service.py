@@ -21,7 +21,7 @@ from tests.support.script import ROOT, child_environment
 from tests.support.waiting import eventually
 
 _EXAMPLE = ROOT / "examples/fastapi_service"
-_GUIDE = ROOT / "docs/how-to/use-fastapi.md"
+_GUIDE = ROOT / "docs/how-to/fastapi.md"
 _APP = "--app=shop.composition_root:app"
 _LOGGED_WARNING = re.compile(r"\b(WARNING|ERROR|CRITICAL)\b|Warning:")
 

@@ -54,19 +54,16 @@ def test_an_event_takes_at_most_eight_round_trips_on_mariadb(tmp_path: Path) -> 
     assert 0 < int(done.stdout) <= 8
 
 
-def test_the_guide_shows_the_code_of_the_example() -> None:
-    guide = program(ROOT / "docs" / "how-to" / "wire-by-hand.md")
+def test_the_guide_shows_the_container_of_the_example() -> None:
+    guide = program(ROOT / "docs" / "how-to" / "composition-root.md")
+    example = _EXAMPLE.read_text(encoding="utf-8")
 
-    assert _statements(_EXAMPLE.read_text(encoding="utf-8")) - _statements(guide) == set()
+    assert _function("create_container", guide) == _function("create_container", example)
 
 
-def _statements(source: str) -> set[str]:
-    """Return the top-level statements, except the docstring, imports and the main block."""
-    return {
-        ast.unparse(node)
-        for node in ast.parse(source).body[1:]
-        if not isinstance(node, ast.Import | ast.ImportFrom | ast.If)
-    }
+def _function(name: str, source: str) -> str:
+    functions = [node for node in ast.parse(source).body if isinstance(node, ast.FunctionDef)]
+    return next(ast.unparse(node) for node in functions if node.name == name)
 
 
 def _run(folder: Path, bus: str, **variables: str) -> list[str]:

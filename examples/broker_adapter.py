@@ -1,20 +1,35 @@
-# Write a broker adapter
+"""A broker adapter for an in-process queue, which stands for your broker's client.
 
-To use a broker that the library does not support, write an adapter that sends, receives and acknowledges its messages. The
-[consumer engine](../adr/0031-one-consumer-engine.md) provides threads, order, retries, metrics and shutdown. This page
-writes an adapter for an in-process queue, which stands for your broker's client.
+In a clone, run pip install ".[app]", then run this file. It needs no server.
+"""
 
-## Receive
+# ruff: noqa: ARG002  # a real broker needs the arguments that this queue ignores
 
-Implement {class}`~pragmatic_ddd.ports.consumer.IMessageSource`. Messages with the same `lane` are handled in order:
-
-```python
+import datetime as dt
 import functools
+import logging
 import queue
+import tempfile
 from collections.abc import Sequence
+from pathlib import Path
 
-from pragmatic_ddd.application.events import Failure, received_event
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.application.consumer import ConsumerEngine, MessageProcessor
+from pragmatic_ddd.application.events import (
+    Addressee,
+    BrokerEventManager,
+    ConfigurableTopicResolver,
+    Failure,
+    Redeliveries,
+    attributes_of,
+    received_event,
+)
+from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.ports import Durability, OutboxMessage, Receipt
 from pragmatic_ddd.ports.consumer import ILanes, InboundMessage
+from pragmatic_ddd_app import Application, Job, Router, enqueue
 
 Raw = tuple[dict[str, str], bytes]  # CloudEvents attributes, and the body
 broker: queue.Queue[Raw] = queue.Queue()
@@ -22,6 +37,13 @@ dead_letters: list[Raw] = []
 
 
 class QueueSource:
+    """An ``IMessageSource``. Messages with the same ``lane`` are handled in order.
+
+    Raise ``SourceUnavailableError`` while the broker is unreachable. When the broker takes messages
+    back, as in a rebalance, call ``lanes.revoke`` from ``receive``. To support other systems'
+    message formats, also set ``InboundMessage.as_foreign``.
+    """
+
     name = "queue consumer"
 
     def open(self, lanes: ILanes[Raw]) -> None:
@@ -32,9 +54,10 @@ class QueueSource:
         if not lanes.wait_until(lambda: lanes.is_open and lanes.size("queue") < 100, 0.5):
             return
         try:
-            attributes, body = raw = broker.get(timeout=0.1)
+            raw = broker.get(timeout=0.1)
         except queue.Empty:
             return
+        attributes, body = raw
         message = InboundMessage(
             raw=raw,
             key=attributes["id"],
@@ -59,32 +82,16 @@ class QueueSource:
     def wake(self) -> None: ...
 
     def close(self) -> None: ...
-```
-
-Raise `SourceUnavailableError` while the broker is unreachable. When it takes messages back, as in a rebalance, call
-`lanes.revoke(...)` from `receive`. To support [foreign formats](../reference/foreign-formats.md), also set
-`InboundMessage.as_foreign`.
-
-## Send, start and stop
-
-Subclass {class}`~pragmatic_ddd.application.events.BrokerEventManager`, and implement these members:
-
-```python
-import datetime as dt
-import logging
-
-from pragmatic_ddd.application.consumer import ConsumerEngine, MessageProcessor
-from pragmatic_ddd.application.events import (
-    Addressee,
-    BrokerEventManager,
-    Redeliveries,
-    attributes_of,
-)
-from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.ports import Durability, OutboxMessage, Receipt
 
 
 class QueueEventManager(BrokerEventManager):
+    """Sends to the queue, and runs the source in a ``ConsumerEngine``.
+
+    ``_send`` reports a failure with ``EventPublishError``, or ``BrokerUnavailableError`` during an
+    outage. To support the commands ``doctor`` and ``dead-letters``, implement the optional members
+    in ``pragmatic_ddd.application.capabilities``. The latter also needs ``config.consumer_group``.
+    """
+
     config_prefix = "queue"
     engine: ConsumerEngine[Raw] | None = None
 
@@ -133,22 +140,6 @@ class QueueEventManager(BrokerEventManager):
 
     def check_health(self) -> ComponentHealth:  # optional
         return self.engine.check_health() if self.engine else ComponentHealth.ready()
-```
-
-`_send` reports a failure with one of the [publish errors](use-a-broker.md#publish).
-To support the commands `doctor` and `dead-letters`, implement the optional members in `pragmatic_ddd.application.capabilities`.
-`dead-letters` also needs the attribute `config.consumer_group`.
-
-## Use it
-
-Instead of a `broker` URL, pass the application a function that creates your event manager:
-
-```python
-import sqlalchemy as sa
-
-from pragmatic_ddd.application.configuration import MappingConfigurationSource
-from pragmatic_ddd.application.events import ConfigurableTopicResolver
-from pragmatic_ddd_app import Application, Job, Router, enqueue
 
 
 class PackOrder(Job, name="shop.pack-order"):
@@ -163,34 +154,28 @@ def pack(job: PackOrder) -> None:
     print("packing", job.order_id)
 
 
-topics = ConfigurableTopicResolver(MappingConfigurationSource({"event.topic.default": "shop"}))
-engine = sa.create_engine("sqlite:///shop.db")
-metadata = sa.MetaData()
-app = Application.service(
-    "warehouse",
-    engine,
-    metadata=metadata,
-    event_manager=lambda serializer: QueueEventManager(serializer, topics),
-    routers=[router],
-)
-metadata.create_all(engine)
-
-with app:
-    with app.session() as session, session.begin():
-        enqueue(session, PackOrder(order_id="o-1"))
-    app.wait_until_handled(
-        app.committed_events(session), "packing", timeout=dt.timedelta(seconds=45)
+def main(folder: Path) -> None:
+    topics = ConfigurableTopicResolver(MappingConfigurationSource({"event.topic.default": "shop"}))
+    engine = sa.create_engine(f"sqlite:///{folder}/shop.db")
+    metadata = sa.MetaData()
+    app = Application.service(
+        "warehouse",
+        engine,
+        metadata=metadata,
+        event_manager=lambda serializer: QueueEventManager(serializer, topics),
+        routers=[router],
     )
-```
+    metadata.create_all(engine)
 
-```text
-packing o-1
-```
+    with app:
+        with app.session() as session, session.begin():
+            enqueue(session, PackOrder(order_id="order-1"))
+        app.wait_until_handled(
+            app.committed_events(session), "packing", timeout=dt.timedelta(seconds=45)
+        )
+    engine.dispose()
 
-Test your adapter against a real broker with `BrokerContract` and `BrokerEngineContract` from `pragmatic_ddd.testing.broker`.
 
-<!--
-```python
-engine.dispose()
-```
--->
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        main(Path(temporary))
