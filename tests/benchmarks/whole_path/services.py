@@ -16,9 +16,9 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
-from pragmatic_ddd import AggregateRoot, DomainEvent
+from pragmatic_ddd import AggregateRoot, DomainEvent, IUnitOfWork
 from pragmatic_ddd_app import Application, Job, enqueue
-from pragmatic_ddd_sqlalchemy import Versioned
+from pragmatic_ddd_sqlalchemy import AsyncUnitOfWork, Versioned
 
 NOTE = "x" * 200
 POOL_SIZE = 20
@@ -174,8 +174,17 @@ class Floor(Service):
                 add_effect(session, number)
 
 
+def _change_order(order_id: int, number: int, work: IUnitOfWork) -> None:
+    work.get(Order, order_id).change(number)
+
+
+async def _change_order_async(order_id: int, number: int, work: AsyncUnitOfWork) -> None:
+    order = await work.get(Order, order_id)
+    order.change(number)
+
+
 class Durable(Service):
-    """``Application.service`` with its default settings."""
+    """``Application.service`` with its default settings, and a command for each event."""
 
     order_class = Order
     event_class: type[DomainEvent] = Changed
@@ -207,6 +216,9 @@ class Durable(Service):
     def stop(self) -> None:
         self.app.shutdown()
 
+    def commit(self, number: int) -> None:
+        self.app.execute(_change_order, self.order_id(number), number)
+
     def _subscribe(self, subscriber: int) -> None:
         @self.app.subscriber(f"bench-{subscriber}")
         def handle(event: Changed, session: orm.Session) -> None:
@@ -219,6 +231,9 @@ class DurableJobs(Durable):
     is_ordered = False
     order_class = PlainOrder
     event_class = AddEffect
+
+    def commit(self, number: int) -> None:
+        Service.commit(self, number)  # an application without aggregates keeps its session
 
     def change_order(self, session: orm.Session, number: int) -> None:
         super().change_order(session, number)
@@ -245,8 +260,7 @@ class AsyncDurable(Durable):
         self.on_loop(self._commit(number))
 
     async def _commit(self, number: int) -> None:
-        async with self.sessions() as session, session.begin():
-            await session.run_sync(self.change_order, number)
+        await self.app.execute(_change_order_async, self.order_id(number), number)
 
     def _subscribe(self, subscriber: int) -> None:
         @self.app.subscriber(f"bench-{subscriber}")
