@@ -144,7 +144,7 @@ bench-peers: $(PEERS_READY) ## Compare the relay, durable subscribers and jobs w
 		$(if $(VARIANTS),--variants $(VARIANTS)) $(if $(CONTENDERS),--contenders $(CONTENDERS)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 		$(if $(WORKLOADS),--workloads $(WORKLOADS))
 
-docs: $(READY) ## Build the documentation into build/docs
+docs: $(READY) ## Build the documentation into build/docs; QUICK=1 omits source links, ONLINE=1 links to Python and SQLAlchemy
 	$(BIN)/sphinx-build -W -E --keep-going -b html -d build/docs/.doctrees docs build/docs/html
 
 reference: $(TEST_READY) ## Regenerate the reference of settings, commands, errors, warnings, metrics and checks

@@ -5,6 +5,8 @@ import sys
 from importlib.metadata import version as version_of
 from pathlib import Path
 
+from sphinx.application import Sphinx
+
 sys.path.insert(0, str(Path(__file__).parent / "_ext"))
 
 project = "pragmatic-ddd"
@@ -51,3 +53,13 @@ if os.environ.get("ONLINE"):
 
 html_theme = "furo"
 html_title = f"{project} {release}"
+
+
+def _link_to_upgrading(_app: Sphinx, _path: Path, _page: str, content: list[str]) -> None:
+    """Point the changelog's links to the page that includes UPGRADING.md."""
+    content[0] = content[0].replace("](UPGRADING.md", "](docs/upgrading.md")
+
+
+def setup(app: Sphinx) -> None:
+    """Register the listeners of this site."""
+    app.connect("include-read", _link_to_upgrading)

@@ -1,6 +1,6 @@
 """Writes the snapshots in released/ by running a release against real servers.
 
-CONTRIBUTING.md has the commands. The tests never run this module.
+RELEASING.md has the commands. The tests never run this module.
 """
 
 import datetime as dt

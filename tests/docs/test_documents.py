@@ -23,6 +23,7 @@ _PAGES = [
     *sorted((_ROOT / "examples").glob("**/*.md")),
 ]
 _PAGES_WITH_CODE = [page for page in _PAGES if python_blocks(page)]
+_PAGES_WITH_LINKS = sorted({*_PAGES, *_ROOT.glob("*.md")})
 _PYRIGHT_PAGES = [
     _ROOT / "README.md",
     *sorted((_ROOT / "docs/tutorial").glob("*.md")),
@@ -206,12 +207,11 @@ def _write_programs(pages: list[Path], folder: Path) -> list[str]:
 
 @pytest.mark.parametrize("page", _READMES, ids=lambda page: page.name)
 def test_a_readme_runs_both_examples_and_checks_their_output(page: Path) -> None:
-    aggregate, job, request = python_blocks(page)
+    aggregate, job = python_blocks(page)
 
     for example in (aggregate, job):
         assert (example.is_run, example.is_hidden, example.service) == (True, False, None)
-    assert aggregate.prints
-    assert f"`{request.prints.strip()}`" in page.read_text(encoding="utf-8")
+        assert example.prints
 
 
 def test_the_readmes_have_the_same_code_apart_from_comments() -> None:
@@ -221,14 +221,14 @@ def test_the_readmes_have_the_same_code_apart_from_comments() -> None:
 
 
 @pytest.mark.parametrize("readme", _READMES, ids=lambda page: page.name)
-def test_a_readme_has_every_figure_of_the_comparison(readme: Path) -> None:
-    def figures_of(page: Path) -> list[str]:
+def test_the_figures_in_a_readme_are_rows_of_the_benchmarks(readme: Path) -> None:
+    def rows_of(page: Path) -> set[str]:
         header = "| pragmatic-ddd | procrastinate | PgQueuer | Oban |"
         table = page.read_text(encoding="utf-8").partition(header)[2].partition("\n\n")[0]
-        return re.findall(r"\| ([\d,.*]+) ", table)
+        return set(re.findall(r"(?:\| [\d,.*]+ ){4}", table))
 
-    assert figures_of(readme)
-    assert figures_of(readme) == figures_of(_ROOT / "docs/reference/benchmarks.md")
+    assert rows_of(readme)
+    assert rows_of(readme) <= rows_of(_ROOT / "docs/reference/benchmarks.md")
 
 
 def test_the_readmes_link_to_each_other_and_to_the_same_pages() -> None:
@@ -238,7 +238,7 @@ def test_the_readmes_link_to_each_other_and_to_the_same_pages() -> None:
     assert chinese[1:] == english[1:]
 
 
-@pytest.mark.parametrize("page", _PAGES, ids=lambda page: str(page.relative_to(_ROOT)))
+@pytest.mark.parametrize("page", _PAGES_WITH_LINKS, ids=lambda page: str(page.relative_to(_ROOT)))
 def test_relative_links_resolve(page: Path) -> None:
     missing = [link for link in _relative_links(page) if not (page.parent / link).exists()]
 

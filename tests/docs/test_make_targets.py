@@ -1,4 +1,4 @@
-"""A target that a page names, as in `make test`, exists, and every target is named."""
+"""A target that a page names, as in `make test`, exists, and `make help` lists every target."""
 
 import re
 from pathlib import Path
@@ -9,6 +9,7 @@ _ROOT = Path(__file__).parent.parent.parent
 _PAGES = [
     _ROOT / "README.md",
     _ROOT / "CONTRIBUTING.md",
+    _ROOT / "RELEASING.md",
     *sorted((_ROOT / "docs").glob("**/*.md")),
     *sorted((_ROOT / "examples").glob("**/*.md")),
     *sorted((_ROOT / "tests").glob("**/README.md")),
@@ -44,10 +45,11 @@ def test_every_target_that_a_page_names_exists(page: Path) -> None:
     assert _named(page.read_text(encoding="utf-8")) - _targets() == set()
 
 
-def test_every_target_is_documented_in_contributing() -> None:
-    page = (_ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+def test_every_target_has_a_help_text() -> None:
+    makefile = (_ROOT / "Makefile").read_text(encoding="utf-8")
+    described = re.findall(r"^([a-z0-9-]+):.*## \S", makefile, re.MULTILINE)
 
-    assert _targets() - _named(page) - {"help", "setup"} == set()
+    assert _targets() == set(described)
 
 
 def test_targets_are_found_in_inline_code_and_console_blocks() -> None:

@@ -26,7 +26,7 @@ def test_only_the_pages_about_releases_name_a_release() -> None:
     current = project["project"]["version"].partition(".dev")[0]
     changelog = (docs.parent / "CHANGELOG.md").read_text(encoding="utf-8")
     released = re.findall(r"^## \[?(\d+\.\d+\.\d+)", changelog, re.MULTILINE)
-    exempt = ("adr/", "changelog.md", "reference/benchmarks.md", "reference/compatibility.md")
+    exempt = ("adr/", "reference/benchmarks.md")
 
     mentions = []
     for page in sorted(docs.rglob("*.md")):
@@ -40,4 +40,4 @@ def test_only_the_pages_about_releases_name_a_release() -> None:
             mentions += [f"{name}: {number}" for number in numbers if number in rejected]
 
     assert released
-    assert mentions == [], "move remarks on releases to reference/compatibility.md"
+    assert mentions == [], "move remarks on releases to UPGRADING.md"

@@ -113,7 +113,7 @@ def test_the_wheel_runs_the_quickstart_and_the_readme_in_an_environment_of_its_o
     python = tmp_path / "venv" / "bin" / "python"
     _install(python, f"{wheel}[app]", folder=tmp_path)
     quickstart = str(shutil.copy(_ROOT / "examples" / "quickstart.py", tmp_path))
-    example, job, request = python_blocks(_ROOT / "README.md")
+    example, job = python_blocks(_ROOT / "README.md")
     (tmp_path / "readme.py").write_text(example.source)
 
     assert _run(str(python), quickstart, cwd=tmp_path).strip()
@@ -122,10 +122,9 @@ def test_the_wheel_runs_the_quickstart_and_the_readme_in_an_environment_of_its_o
         str(python), "-c", "import pragmatic_ddd; print(pragmatic_ddd.__file__)", cwd=tmp_path
     ).startswith(str(tmp_path))
 
-    _install(python, "fastapi", "httpx", folder=tmp_path)
-    (tmp_path / "receipts.py").write_text(job.source + request.source)
+    (tmp_path / "receipts.py").write_text(job.source)
 
-    assert _run(str(python), "receipts.py", cwd=tmp_path) == request.prints
+    assert _run(str(python), "receipts.py", cwd=tmp_path) == job.prints
 
 
 def test_pytest_rewrites_only_the_contract_suites_of_the_wheel(wheel: Path, tmp_path: Path) -> None:

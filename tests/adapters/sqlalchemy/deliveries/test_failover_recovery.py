@@ -19,7 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
 )
 from tests.adapters.sqlalchemy.durable.workflow import Parcel
 
-_PAGE = Path(__file__).parents[4] / "docs/reference/compatibility.md"
+_PAGE = Path(__file__).parents[4] / "UPGRADING.md"
 
 
 def documented_statements(now):
