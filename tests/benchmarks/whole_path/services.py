@@ -17,8 +17,8 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
 from pragmatic_ddd import AggregateRoot, DomainEvent, IUnitOfWork
-from pragmatic_ddd_app import Application, Job, enqueue
-from pragmatic_ddd_sqlalchemy import AsyncUnitOfWork, Versioned
+from pragmatic_ddd_app import Application, AsyncUnitOfWork, Job, enqueue
+from pragmatic_ddd_sqlalchemy import Versioned
 
 NOTE = "x" * 200
 POOL_SIZE = 20
