@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.script import ROOT
 
-PAGE = ROOT / "docs" / "explanation" / "architecture.md"
+PAGE = ROOT / "docs" / "architecture.md"
 
 
 def listed_folders(package):
