@@ -1,4 +1,8 @@
-"""The Debezium connector of one outbox: its configuration, life cycle and state."""
+"""The Debezium connector of one outbox: its configuration, life cycle and state.
+
+The connector sees only flushed commits, so ``synchronous_commit=off`` adds latency. On PostgreSQL,
+it also decodes the log of the service's other tables.
+"""
 
 import contextlib
 import functools
