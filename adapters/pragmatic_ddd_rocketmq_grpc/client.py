@@ -139,7 +139,8 @@ def _without_fork_support() -> Iterator[None]:
     """Disable gRPC's fork support during its import, unless the variable is already set.
 
     With it, about a quarter of the processes forked while a client is running crash with a
-    segmentation fault. This adapter never uses a client across a fork.
+    segmentation fault. This adapter never uses a client across a fork. If other code imports gRPC
+    first, the user must set ``GRPC_ENABLE_FORK_SUPPORT=0``.
     """
     if _FORK_VARIABLE in os.environ:
         yield
