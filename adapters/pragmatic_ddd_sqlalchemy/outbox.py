@@ -100,7 +100,8 @@ class SqlAlchemyOutbox:
         eager: Publishes events right after the commit. With ``None``, the relay publishes all
             events.
         places: Adds the previous event's sequence position to messages, so that consumers can
-            detect gaps. With ``None``, positions are not tracked.
+            detect gaps, as in ``EventPlaces([Order], event_places_table(metadata))``. With
+            ``None``, positions are not tracked.
         strict: Raise ``UnitOfWorkError`` instead of logging a warning when a commit on this
             database would leave out an aggregate's events, as a session without an outbox does.
         timers: Stores scheduled events. ``Application(durable=True)`` sets it.
