@@ -142,9 +142,9 @@ class StoreInternals:
         connection: sa.Connection,
         messages: Sequence[OutboxMessage],
         reservation: Reservation | None,
+        mode: OutboxMode,
     ) -> list[StoredMessage]:
         """Insert at least one message. Call it through ``store_in``, which users override."""
-        mode = self._store.mode
         stored = self.inserter.store(connection, messages, reservation, mode)
         self.latest_insert = LatestInsert(messages[-1].message_id)
         if (on_first_insert := self.on_first_insert) is not None:

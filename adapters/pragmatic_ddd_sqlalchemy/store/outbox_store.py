@@ -174,7 +174,7 @@ class SqlAlchemyOutboxStore:
         """Like ``store``, but in the open transaction of ``connection``."""
         if not messages:
             return []
-        return self.internals.insert(connection, messages, reservation)
+        return self.internals.insert(connection, messages, reservation, self.mode)
 
     def use_running_loop(self) -> None:
         """Let the engine's connector and credential callbacks run on the caller's event loop.

@@ -1,5 +1,6 @@
 """The modes ``switching`` and ``cdc`` of the store. These tests play the connector's part."""
 
+import copy
 import datetime as dt
 
 import pytest
@@ -105,6 +106,15 @@ def test_no_relay_or_eager_publisher_sends_through_a_store_in_another_mode(outbo
     assert OutboxRelay(store=store, publisher=publisher).run_once().claimed == 0
     state = "PENDING" if mode == "switching" else "unconfirmed"
     assert rows(store) == [("earlier", "PENDING"), ("new", state)]
+
+
+def test_a_copy_of_a_store_inserts_in_its_own_mode(outbox):
+    store = copy.copy(store_of(outbox, "cdc"))
+    store.mode = "relay"
+
+    store.store([a_message("a")])
+
+    assert rows(store) == [("a", "PENDING")]
 
 
 def test_a_relay_waits_for_the_release_and_then_sends_in_order(outbox):
