@@ -40,6 +40,28 @@ def test_a_rollback_after_a_released_savepoint_leaves_no_trace(any_shop: Shop) -
     assert any_shop.eager.announced == []
 
 
+def test_a_listener_that_fails_at_a_release_does_not_affect_the_next_savepoint(shop: Shop) -> None:
+    def fail(*_: object) -> None:
+        raise LookupError
+
+    shop.place("o1")
+    with shop.sessions() as session:
+        order = session.get_one(Order, "o1")
+        released = session.begin_nested()
+        order.pay(1)
+        event.listen(session, "after_commit", fail, once=True)
+        with pytest.raises(LookupError):
+            released.commit()
+        released.close()  # SQLAlchemy allows nothing else in this state
+        rolled_back = session.begin_nested()
+        order.say_paid(2)
+        rolled_back.rollback()
+        session.commit()
+
+    assert shop.places()[1:] == [("order.paid", "o1", 2, 0)]
+    assert shop.orders() == {"o1": (True, 2)}
+
+
 def test_a_savepoint_rollback_discards_its_events(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions() as session:
