@@ -25,7 +25,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
 )
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import override_methods
-from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import check_before_commit
+from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import guard_connection_commit
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER
 
 ScopedSession: TypeAlias = scoped_session[Any] | async_scoped_session[Any]
@@ -84,7 +84,7 @@ class _Attempt:
         if call is None or transaction is None:
             return
         # Not before the flush, which may wait for a lock until the retry has committed.
-        check_before_commit(transaction, call.check)
+        guard_connection_commit(transaction, call.check)
         if is_autocommit(connection):  # each statement is a commit
 
             def check(*_: object) -> None:

@@ -26,7 +26,7 @@ This package imports nothing from the library. Higher layers register their call
     an application is set up         all sessions              handler_transaction, leftovers,
                                                                schema_maps, session_scope
     a read model is declared         the engine                table_ownership
-    a commit first needs a check     the dialect               commit_checks
+    a commit first needs a check     the dialect               connection_commits
     a command or a handler runs      its session, connections  inbox, pragmatic_ddd_app
 
 The time of a registration matters:

@@ -52,7 +52,10 @@ from pragmatic_ddd_sqlalchemy.session.in_place.mutations import (
     flag_possible_changes,
     track_mutations,
 )
-from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import track_connection, track_end
+from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import (
+    track_connection,
+    track_end,
+)
 from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots

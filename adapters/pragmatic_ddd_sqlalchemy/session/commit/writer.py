@@ -308,7 +308,7 @@ class OutboxWriter:
 
     def _cancel_reservation(self, stack: FrameStack) -> None:
         """Free the eager publisher's capacity now, because the rollback may come much later."""
-        self.finish(stack)
+        self.finish(stack)  # without a COMMIT, it only cancels
         stack.parts[CommitResult].reservation = None
 
     def _connect(

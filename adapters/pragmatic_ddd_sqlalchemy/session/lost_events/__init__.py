@@ -2,7 +2,7 @@
 
 Each detector covers one mistake::
 
-    commit_checks         a connection or a SQL statement commits in place of the session
+    connection_commits    a connection or a SQL statement commits in place of the session
     unattached_sessions   a session without an outbox commits aggregates that have events
     unstored              a session with an outbox never commits its events
     shared_engines        a session may have used another application's outbox

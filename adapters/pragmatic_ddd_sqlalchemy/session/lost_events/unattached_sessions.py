@@ -16,7 +16,7 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.pending import has_collected, observe_by_default
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
 from pragmatic_ddd_sqlalchemy.session.lost_events import watcher
-from pragmatic_ddd_sqlalchemy.session.lost_events.commit_checks import check_before_commit
+from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import guard_connection_commit
 from pragmatic_ddd_sqlalchemy.session.lost_events.reports import report_unstored, strictness_of
 
 HANDLES_EVENTS = "pragmatic_ddd.handles_events"
@@ -138,7 +138,7 @@ class _UnattachedTransaction:
                 continue
             self.watched.append(ref(share))
             self.is_autocommit |= is_autocommit(connection)
-            check_before_commit(root, functools.partial(self._check, strict=strict))
+            guard_connection_commit(root, functools.partial(self._check, strict=strict))
 
     def _check(self, *, strict: bool) -> None:
         self.note_flush(only_unmodified=True)

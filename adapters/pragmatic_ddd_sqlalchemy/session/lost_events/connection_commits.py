@@ -10,7 +10,8 @@ Three cases are detected:
 - A SQL statement commits a session's transaction before its events are inserted. This is reported.
 
 Commits are intercepted in the dialect, just before the driver, and so is the PREPARE of a two-phase
-transaction. ``check_before_commit`` adds a check there for one transaction.
+transaction. ``guard_connection_commit`` adds a check there for one transaction. A check of
+aggregates or events belongs in ``OutboxWriter.write`` instead.
 """
 
 import contextlib
@@ -118,7 +119,7 @@ def _check_commit(connection: PoolProxiedConnection) -> None:
         participant.check_committable()
 
 
-def check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
+def guard_connection_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
     """Call ``check`` just before a transaction commits. If it raises, nothing is committed."""
     _guard(root.connection.dialect)
     _checks.setdefault(root, []).append(check)
