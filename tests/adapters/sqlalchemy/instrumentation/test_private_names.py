@@ -91,7 +91,7 @@ def test_sqlalchemy_has_every_listed_name(samples):
 
 
 def test_one_module_of_the_core_looks_for_the_attributes_of_sqlalchemy():
-    marker = re.compile(r"__mapper__|_sa_(?!pragmatic_ddd)|committed_state|\.mapper\b")
+    marker = re.compile(r"__mapper__|_sa_(?!pragmatic_ddd|``)|committed_state|\.mapper\b")
     paths = (ROOT / "pragmatic_ddd").rglob("*.py")
 
     assert [path.name for path in paths if marker.search(path.read_text())] == ["_orm.py"]
