@@ -220,12 +220,6 @@ def _accepts(current, released):
                 bound = current.bind(*args, **kwargs)
             except TypeError:
                 return False
-            if not all(_is_same(name, value, released) for name, value in bound.arguments.items()):
+            if any(name != value for name, value in bound.arguments.items()):
                 return False
     return True
-
-
-def _is_same(name, value, released):
-    if isinstance(value, tuple):  # `*args` can take over parameters that no caller could name
-        return all(released.parameters[each].kind is Parameter.POSITIONAL_ONLY for each in value)
-    return name == value
