@@ -40,7 +40,7 @@ class CommandInjector(Injector):
                 self.sources(None, provided)
             raise
         for parameter, argument in zip(self.parameters, arguments, strict=False):
-            if type(argument) is list and not argument:
+            if get_service is None and type(argument) is list and not argument:
                 self._warn_of_omitted_list(parameter)
         return self.handler(*self.values, *arguments, **keywords)
 

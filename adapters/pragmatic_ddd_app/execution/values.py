@@ -6,6 +6,7 @@ word an error, because a container can provide any type.
 
 import dataclasses
 import enum
+import functools
 import inspect
 import typing
 from collections.abc import Callable
@@ -27,11 +28,17 @@ class ValueParameters:
         self._name = name
         self._count = count
         self._signature = signature_of(function)
-        self._positional: list[Parameter] = []
+        self._function = function
+
+    @functools.cached_property
+    def _positional(self) -> list[Parameter]:
+        """Lazy, because a released program's only value may have an annotation that raises."""
+        parameters = []
         for position, declared in enumerate(self._signature.parameters.values()):
             if declared.kind in POSITIONAL:
-                annotation = annotation_of(function, position)
-                self._positional.append(Parameter(declared.name, annotation, source_of(annotation)))
+                annotation = annotation_of(self._function, position)
+                parameters.append(Parameter(declared.name, annotation, source_of(annotation)))
+        return parameters
 
     @property
     def is_transaction_filled(self) -> bool:
@@ -94,6 +101,8 @@ def is_plain_type(annotation: object) -> bool:
     origin = typing.get_origin(annotation) or annotation
     if origin in (inspect.Parameter.empty, typing.Literal, typing.Union):
         return True
+    if origin in (object, type):  # as in a list of plugins
+        return False
     return isinstance(origin, type) and origin.__module__ in _MODULES_OF_VALUES
 
 

@@ -184,10 +184,37 @@ def test_the_error_of_another_container_shows_the_right_call(url):
 @sync_only
 def test_an_omitted_list_is_reported(execute, caplog):
     def with_plugins(order_id: int, plugins: list[Money]): ...
+    def with_classes(order_id: int, classes: list[type[Money]], hooks: list[object]): ...
     def tag(order_id: int, tags: list[str]): ...
 
     execute(with_plugins, 1)
+    execute(with_classes, 1)
     execute(tag, 1, [])
     assert not caplog.records
     execute(tag, 1)
     assert [record.pragmatic_ddd_code for record in caplog.records] == ["missing-command-value"]
+
+
+def test_another_container_may_provide_an_empty_list(url, caplog):
+    def check(order_id: int, blocked_countries: list[str]):
+        return blocked_countries
+
+    app = Application.service(
+        "bank",
+        sa.create_engine(url, poolclass=sa.NullPool),
+        metadata=sa.MetaData(),
+        container=lambda _: contextlib.nullcontext({list[str]: []}),
+    )
+
+    assert app.execute(check, 1) == []
+    assert not caplog.records
+
+
+@sync_only
+def test_the_annotation_of_a_single_value_is_not_evaluated(execute):
+    def echo(value):
+        return value
+
+    echo.__annotations__["value"] = "__import__('only_for_type_checkers').Request"
+
+    assert execute(echo, 1) == 1
