@@ -26,7 +26,7 @@ from pragmatic_ddd.domain.constructors import (
 _misuse = MisuseLog(__name__)
 
 _ATTRS_FIELDS = "__attrs_attrs__"  # the documented marker of an attrs class
-_IS_DEFINED = "_pragmatic_ddd_is_defined"
+_OWN_FIELDS = "_pragmatic_ddd_fields"
 _NOT_A_FIELD: object = ClassVar[Any]
 
 
@@ -66,13 +66,13 @@ class FrozenModel:
     """Turns subclasses into immutable, keyword-only attrs classes."""
 
     def __init_subclass__(cls) -> None:
-        if _IS_DEFINED in vars(cls):  # a decorator is copying it for slots, without its keywords
-            raise _decorator_error(cls)
+        if _OWN_FIELDS in vars(cls):  # a decorator is copying it for slots, without its keywords
+            raise TypeError(f"{cls.__name__} is already a frozen attrs class: remove its decorator")
         super().__init_subclass__()
         convert_dataclass_fields(cls)
         attrs.frozen(slots=False, kw_only=True)(cls)
         _inherit_frozen_methods(cls)
-        setattr(cls, _IS_DEFINED, True)
+        setattr(cls, _OWN_FIELDS, vars(cls)[_ATTRS_FIELDS])
         # Calling it could make the stored events of a released program unreadable.
         if "__post_init__" in vars(cls) and has_uncalled_post_init(cls):
             _misuse.always("post-init-not-called").warn(
@@ -82,9 +82,9 @@ class FrozenModel:
 
     @classmethod
     def __attrs_init_subclass__(cls) -> None:
-        """Reject a decorator of attrs, which would keep the constructor but lose the defaults."""
-        if _IS_DEFINED in vars(cls) and "__attrs_init__" in vars(cls):
-            raise _decorator_error(cls)
+        """Restore the fields after an attrs decorator has kept the constructor, but no default."""
+        if _OWN_FIELDS in vars(cls) and "__attrs_init__" in vars(cls):
+            setattr(cls, _ATTRS_FIELDS, vars(cls)[_OWN_FIELDS])
         if hook := getattr(super(), "__attrs_init_subclass__", None):
             hook()
 
@@ -103,10 +103,6 @@ def _inherit_frozen_methods(cls: type) -> None:
         inherited = next(vars(base)[name] for base in cls.__mro__[1:] if name in vars(base))
         if vars(cls).get(name) is inherited:
             delattr(cls, name)
-
-
-def _decorator_error(cls: type) -> TypeError:
-    return TypeError(f"{cls.__name__} is already a frozen attrs class: remove its decorator")
 
 
 def _check_positional(cls: type[Any], count: int) -> None:

@@ -10,6 +10,7 @@ import threading
 import types
 from unittest import mock
 
+import attr
 import attrs
 import httpx
 import pydantic
@@ -254,7 +255,6 @@ def test_a_collected_job_needs_the_id_of_its_aggregate():
     [
         attrs.frozen,
         attrs.define,
-        attrs.frozen(slots=False),
         dataclasses.dataclass(frozen=True, slots=True),
     ],
 )
@@ -267,9 +267,17 @@ def test_a_decorator_that_would_change_an_event_is_rejected(decorator):
         decorator(Priced)
 
 
-@pytest.mark.parametrize("frozen", [True, False])
-def test_an_event_can_be_a_dataclass(new_app, frozen):
-    @dataclasses.dataclass(frozen=frozen)
+@pytest.mark.parametrize(
+    "decorator",
+    [
+        dataclasses.dataclass,
+        dataclasses.dataclass(frozen=True),
+        attrs.frozen(slots=False),
+        attr.s(auto_attribs=True, kw_only=True, init=False),
+    ],
+)
+def test_a_decorator_without_slots_leaves_an_event_unchanged(new_app, decorator):
+    @decorator
     class Priced(DomainEvent, name="beginner.priced"):
         cents: int = 1
 
@@ -277,7 +285,7 @@ def test_an_event_can_be_a_dataclass(new_app, frozen):
         pass
 
     encoding = new_app(events=[Priced, Repriced]).outbox.encoding
-    for event in (Priced(aggregate_id=1), Repriced(aggregate_id=1, cents=2)):
+    for event in (Priced(aggregate_id=1), Repriced(aggregate_id=1)):
         assert encoding.decode(encoding.encode(event, aggregate_type="order")) == event
         assert event != attrs.evolve(event, aggregate_id=2)
         with pytest.raises(AttributeError):
