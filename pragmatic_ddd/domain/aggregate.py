@@ -32,6 +32,7 @@ from pragmatic_ddd.domain.pending import (
     fields_for_copy,
     find_pending,
     loaded_version,
+    note_accounted_for,
     pending_state,
 )
 from pragmatic_ddd.domain.scheduling import (
@@ -320,8 +321,10 @@ class AggregateRoot(Entity):
         """Discard pending events, operations and broken rules at the end of a unit of work.
 
         Custom persistence code calls this after storing the aggregate. Unstored events are lost.
+        A command calls it on a new aggregate that it returns only as a preview.
         """
         discard_pending(self)
+        note_accounted_for(self)
 
     def __getstate__(self) -> Any:  # noqa: ANN401  # a dict, or a pair if a subclass has slots
         """Give a copy its own pending state, without the events that a session has flushed."""

@@ -58,6 +58,7 @@ class PendingState:
     Attributes:
         versions: For an unmapped aggregate, its versions at its first and last pending event.
         is_untracked: Whether no session or unit of work has seen it since it last collected.
+        is_accounted_for: Whether it was ever handed over for storing, or cleared on purpose.
         around_hook: If set, it is called instead of the data-sync hook, and must call that.
     """
 
@@ -66,6 +67,7 @@ class PendingState:
     broken_rules: tuple[BrokenRule, ...] = ()
     versions: tuple[int, int] = (0, 0)
     is_untracked: bool = False
+    is_accounted_for: bool = False
     around_hook: Callable[[Callable[[], None]], None] | None = None
 
     def __getstate__(self) -> dict[str, object]:
@@ -171,7 +173,21 @@ def note_untracked(aggregate: Entity) -> None:
 
 def note_tracked(aggregate: Entity) -> None:
     """Record that a session or a unit of work decides what happens to the pending events."""
-    pending_state(aggregate).is_untracked = False
+    pending = pending_state(aggregate)
+    pending.is_untracked = False
+    pending.is_accounted_for = True
+
+
+def note_accounted_for(aggregate: Entity) -> None:
+    """Record that a mapped aggregate is outside the session on purpose."""
+    if ORM_STATE in aggregate.__dict__:
+        pending_state(aggregate).is_accounted_for = True
+
+
+def is_accounted_for(aggregate: Entity) -> bool:
+    """Return whether a session or a unit of work has seen the aggregate, or need not see it."""
+    pending = find_pending(aggregate.__dict__)
+    return _OBSERVER in aggregate.__dict__ or (pending is not None and pending.is_accounted_for)
 
 
 def observe_by_default(observer: CollectionObserver) -> None:

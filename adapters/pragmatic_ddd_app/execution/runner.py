@@ -16,7 +16,7 @@ from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError
 from pragmatic_ddd_app.execution.function import CommandFunction
 from pragmatic_ddd_app.execution.signatures import SignatureCache
 from pragmatic_ddd_app.execution.transactions import joined_transaction, kept_open, new_transaction
-from pragmatic_ddd_app.execution.unadded import seems_forgotten, warn_if_not_stored
+from pragmatic_ddd_app.execution.unadded import warn_if_not_added
 from pragmatic_ddd_app.handlers.context import HandlerContext
 from pragmatic_ddd_app.handlers.side_effects import watch_separate_command
 from pragmatic_ddd_app.handlers.stages import begin_work
@@ -102,7 +102,7 @@ class _Execution:
             watch_separate_command(work.session, self.function.name)
             try:
                 with new_transaction(work, self.outbox):
-                    result, unadded = self._call(work)
+                    result, returned = self._call(work)
             except Exception as error:
                 if not _is_safe_to_retry(error, work):
                     raise
@@ -112,7 +112,7 @@ class _Execution:
                     error.add_note(summary)
                     raise
             else:
-                warn_if_not_stored(self.function.name, unadded)
+                warn_if_not_added(self.function.name, returned)
                 return result
             back_off(min(attempt + _SKIPPED_BACKOFF_STEPS, _LAST_BACKOFF_STEP))
             attempt += 1
@@ -129,7 +129,7 @@ class _Execution:
         return None
 
     def _call(self, work: SqlAlchemyUnitOfWork) -> tuple[object, list[AggregateRoot]]:
-        """Return the result, and the new aggregates in it that were not added."""
+        """Return the result, and the aggregates in it."""
         name = self.function.name
         call = RunningCall(self.sessions, name, work.session, is_command=True)
         try:
@@ -137,12 +137,10 @@ class _Execution:
                 result = self.function.call(work)
         except DBAPIError as error:  # the same error, whether an autoflush or the commit finds it
             raise translate_error(error, None, None) from error
-        unadded = []
-        for aggregate in _aggregates_in(result):
+        returned = list(_aggregates_in(result))
+        for aggregate in returned:
             work._keep_readable(aggregate)  # noqa: SLF001
-            if seems_forgotten(aggregate, work.session):
-                unadded.append(aggregate)
-        return result, unadded
+        return result, returned
 
 
 def _is_safe_to_retry(error: Exception, work: SqlAlchemyUnitOfWork) -> bool:

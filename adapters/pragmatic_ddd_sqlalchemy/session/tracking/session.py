@@ -10,6 +10,7 @@ from sqlalchemy.orm.interfaces import ORMOption
 
 from pragmatic_ddd._orm import ORM_STATE
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.pending import note_accounted_for
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.session.in_place.mutations import merging_changes
 from pragmatic_ddd_sqlalchemy.session.in_place.snapshots import may_have_changed_in_place
@@ -279,6 +280,9 @@ class OutboxSession(TrackedSession):
                 )
         self._prepare_bulk_write()
         super().bulk_save_objects(saved, return_defaults, update_changed_only, preserve_order)
+        for instance in saved:
+            if isinstance(instance, AggregateRoot):
+                note_accounted_for(instance)
 
     def bulk_insert_mappings(self, *arguments: Any, **options: Any) -> None:  # noqa: ANN401  # passed on
         """Insert rows in bulk, which may take the keys of removed children."""

@@ -128,6 +128,53 @@ def test_a_returned_aggregate_without_events_is_reported_unless_it_is_stored(ban
     assert [record.pragmatic_ddd_code for record in caplog.records] == ["events-not-stored"] * 2
 
 
+def merge_with_generated_id(work, account):
+    work.session.merge(account)
+    work.session.flush()
+
+
+def save_in_bulk(work, account):
+    work.session.bulk_save_objects([account])
+
+
+def try_in_savepoint(work, account):
+    savepoint = work.session.begin_nested()
+    work.session.add(account)
+    savepoint.rollback()
+
+
+def preview(work, account):
+    account.clear_work_unit_state()
+
+
+@sync_only
+@pytest.mark.parametrize("use", [merge_with_generated_id, save_in_bulk, try_in_savepoint, preview])
+def test_a_returned_aggregate_may_be_stored_otherwise_or_discarded(bank, caplog, use):
+    unadded._misuse.logged_at.clear()
+
+    def create(balance, work):
+        account = Account(balance=balance)
+        use(work, account)
+        return account
+
+    bank.execute(create)
+
+    assert not caplog.records
+
+
+@sync_only
+def test_a_forgotten_aggregate_is_not_mistaken_for_another_without_an_id(bank, caplog):
+    unadded._misuse.logged_at.clear()
+
+    def create_two(balance, work):
+        work.add(Account(balance=balance))
+        return Account(balance=balance)
+
+    bank.execute(create_two)
+
+    assert [record.pragmatic_ddd_code for record in caplog.records] == ["events-not-stored"]
+
+
 @sync_only
 def test_methods_partials_keywords_and_session_classes_are_supported(bank):
     class OwnSession(orm.Session):
