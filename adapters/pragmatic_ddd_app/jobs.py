@@ -69,8 +69,8 @@ def enqueue(
     outbox = outbox_of(sync_session)
     if outbox.timers is None:
         raise SubscriptionError(
-            f"job {job.event_type} needs a durable subscriber: pass durable=True, and "
-            "create its tables"
+            f"job {job.event_type} needs a durable subscriber: pass durable=True to the "
+            "application, and create its tables"
         )
     subscribers = outbox.internals.job_subscribers
     if not isinstance(subscribers, JobSubscribers) or job.event_type not in subscribers.classes:

@@ -40,7 +40,8 @@ def console(
     It needs the extra `console`.
     """
     if missing := [name for name in _REQUIRED if importlib.util.find_spec(name) is None]:
-        problem = f"the console needs {', '.join(missing)}: pip install 'pragmatic-ddd[console]'"
+        fix = 'in the clone of pragmatic-ddd, run pip install ".[console]"'
+        problem = f"the console needs {', '.join(missing)}: {fix}"
         raise CommandError(problem, USAGE_ERROR)
 
     def announce(address: str) -> None:

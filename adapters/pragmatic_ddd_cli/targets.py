@@ -83,7 +83,7 @@ _NO_PREPARED_STATEMENTS: dict[str, dict[str, object]] = {
     },
 }
 _SQLITE_BUSY_SECONDS = 30
-_EXTRAS = {"psycopg": "'pragmatic-ddd[postgresql]'", "pymysql": "'pragmatic-ddd[mysql]'"}
+_EXTRAS = {"psycopg": "postgresql", "pymysql": "mysql"}
 _EXAMPLE = "such as postgresql://user@host/shop or sqlite:///shop.db"
 
 
@@ -263,8 +263,10 @@ def _engine(text: str) -> sa.Engine:
         else:
             engine = sa.create_engine(url, connect_args=connect_args)
     except ImportError as error:
-        package = _EXTRAS.get(error.name or "", error.name)
-        raise _UrlError(f"the driver is missing ({error}): pip install {package}") from error
+        fix = f"pip install {error.name}"
+        if extra := _EXTRAS.get(error.name or ""):
+            fix = f'in the clone of pragmatic-ddd, run pip install ".[{extra}]"'
+        raise _UrlError(f"the driver is missing ({error}): {fix}") from error
     except (ArgumentError, ValueError) as error:
         raise _UrlError(str(error)) from error
     if is_in_memory(engine):

@@ -249,7 +249,8 @@ def _load(path: Path | None) -> NativeLibrary:
         return _declared(ffi.dll, str(path) if path else ffi.dll._name)  # noqa: SLF001 - ctypes
     except ModuleNotFoundError as error:
         raise NativeLibraryError(
-            f"{error}; install the client: pip install 'pragmatic-ddd[rocketmq]'"
+            f"{error}; install the client: in the clone of pragmatic-ddd, run "
+            'pip install ".[rocketmq]"'
         ) from error
     except ImportError as error:
         raise NativeLibraryError(f"{error}; {_ADVICE}") from error

@@ -44,7 +44,7 @@ _FIRST: Final = (5, 1, 2)
 _FIRST_UNSUPPORTED: Final = (5, 2)
 _REQUIREMENT: Final = f"{GRPC_CLIENT}>=5.1.2,<5.2"
 _ADVICE: Final = (
-    f"install it with pip install 'pragmatic-ddd[rocketmq-grpc]', which is {_REQUIREMENT}"
+    f'in the clone of pragmatic-ddd, run pip install ".[rocketmq-grpc]" for {_REQUIREMENT}'
 )
 
 _loading = threading.Lock()

@@ -88,5 +88,5 @@ def _read_zstandard(body: bytes, max_bytes: int) -> _Output:
 def _missing_package(format_name: str, package: str) -> ValueError:
     return ValueError(
         f"the body is compressed with {format_name}, which needs the {package} package: "
-        'pip install "pragmatic-ddd[rocketmq-compression]"'
+        'in the clone of pragmatic-ddd, run pip install ".[rocketmq-compression]"'
     )

@@ -167,3 +167,9 @@ def _run(*command: str, cwd: Path) -> str:
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+def test_no_message_installs_the_unpublished_package_by_name():
+    sources = [*_ROOT.glob("pragmatic_ddd/**/*.py"), *_ROOT.glob("adapters/**/*.py")]
+
+    assert [path for path in sources if b"pragmatic-ddd[" in path.read_bytes()] == []

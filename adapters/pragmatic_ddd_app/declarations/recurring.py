@@ -82,7 +82,9 @@ class RecurringEvent:
             expanded = expand(self.cron)
             first = next(ticks(expanded, self.timezone, dt.datetime.now(dt.UTC)))
         except ImportError as error:
-            raise self._error("cronsim is missing: pip install 'pragmatic-ddd[cron]'") from error
+            raise self._error(
+                'cronsim is missing: in the clone of pragmatic-ddd, run pip install ".[cron]"'
+            ) from error
         except (StopIteration, ValueError) as error:
             raise self._error(
                 'expected a cron expression (minute, hour, day, month, weekday) such as "0 3 * * '

@@ -29,7 +29,7 @@ def subscriber_problem(
         if topic in topics and one.delivery is Delivery.DELAYED and not is_durable:
             return (
                 f"a delayed copy could reach the other consumers of {topic}: pass "
-                "durable=True, and use delay="
+                "durable=True to the application, and use delay="
             )
     return None
 
@@ -43,7 +43,7 @@ def _copies_problem(
         if names is None and not deduplicates:
             return (
                 f"{event.__name__} is sent once per Java subscriber: pass "
-                "durable=True or inbox=True"
+                "durable=True to the application, or inbox=True to the subscriber"
             )
         if names is None:
             continue

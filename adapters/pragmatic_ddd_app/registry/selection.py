@@ -49,7 +49,8 @@ class Selection:
             )
         if subscriptions.durable is None:
             problem = (
-                "only durable subscribers can be selected: pass durable=True, and create its tables"
+                "only durable subscribers can be selected: pass durable=True to the application, "
+                "and create its tables"
             )
         elif "consume" not in roles:
             problem = "selecting subscribers needs the consume role: add it to the roles"

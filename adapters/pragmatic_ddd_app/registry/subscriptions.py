@@ -146,7 +146,7 @@ class Subscriptions:
 
     def _add_cron(self, declared: CronDeclaration) -> None:
         if self.durable is None:
-            fix = "pass durable=True, and create its tables"
+            fix = "pass durable=True to the application, and create its tables"
             raise ConfigurationError([f"cron job {declared.name!r}: {fix}"])
         schedule = self.durable.add_cron(declared)
         self._declared[:] = map(schedule.applied_to, self._declared)
@@ -158,7 +158,7 @@ class Subscriptions:
         elif (options := declared.options.given()) and not declared.tables:
             raise SubscriptionError(
                 f"subscriber {declared.name!r}: {options[0]} needs durable subscribers: pass "
-                "durable=True, and create its tables"
+                "durable=True to the application, and create its tables"
             )
         new = declared.resolved(messaging.events, is_engine_async=self.context.sessions.is_async)
         if self.durable is not None:
@@ -192,7 +192,9 @@ class Subscriptions:
     ) -> None:
         """See ``Application.recurring``."""
         if (durable := self.durable) is None or is_running:
-            fix = "declare it before the start" if durable else "pass durable=True"
+            fix = "declare it before the start"
+            if durable is None:
+                fix = "pass durable=True to the application"
             raise ConfigurationError([f"recurring event {name!r}: {fix}"])
         durable.add_recurring(name, cron, timezone, event, missed)
 
@@ -371,7 +373,7 @@ class Subscriptions:
 
     def _add_saga(self, declared: SagaDeclaration) -> None:
         if self.durable is None:
-            raise declared.error("pass durable=True, and create its tables")
+            raise declared.error("pass durable=True to the application, and create its tables")
         for one in self.durable.saga_subscriptions(declared):
             (event,) = one.event_types
             if one.is_local:

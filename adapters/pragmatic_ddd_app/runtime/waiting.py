@@ -272,7 +272,7 @@ class PollingEventWaiter:
 
 def _setup_of(subscriptions: Subscriptions) -> DurableSetup:
     if subscriptions.durable is None:
-        raise ConfigurationError(["wait_until_handled needs durable=True"])
+        raise ConfigurationError(["wait_until_handled needs an application with durable=True"])
     return subscriptions.durable
 
 

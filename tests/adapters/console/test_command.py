@@ -77,4 +77,4 @@ def test_a_mistake_is_reported_on_one_line(cli, store, monkeypatch):
     monkeypatch.setattr(
         importlib.util, "find_spec", lambda it: None if it == "jinja2" else find_spec(it)
     )
-    cli("console --port 0").assert_error(2, "pip install 'pragmatic-ddd[console]'")
+    cli("console --port 0").assert_error(2, 'pip install ".[console]"')

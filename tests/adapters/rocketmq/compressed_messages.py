@@ -24,7 +24,7 @@ from tests.support.waiting import wait_for
 _PATIENCE_SECONDS = 90
 _LZ4_FLAGS = 0x101
 _ZSTANDARD_FLAGS = 0x201
-_EXTRA = "pragmatic-ddd[rocketmq-compression]"
+_EXTRA = ".[rocketmq-compression]"
 
 
 class Noted(DomainEvent, name="compression.noted"):

@@ -106,7 +106,7 @@ def test_without_the_python_package_the_extra_is_named() -> None:
     result = run_program(f"{_PROGRAMS}:load_without_the_package", variables={LIBRARY_VARIABLE: ""})
 
     assert "NativeLibraryError" in result.stdout
-    assert "pip install 'pragmatic-ddd[rocketmq]'" in result.stdout
+    assert 'pip install ".[rocketmq]"' in result.stdout
 
 
 def test_log_folder_that_cannot_be_created_is_reported(tmp_path: Path) -> None:

@@ -191,5 +191,6 @@ def test_a_missing_package_is_named_with_its_extra(package, monkeypatch):
     monkeypatch.setitem(sys.modules, package, None)
 
     assert body_error_of(body).endswith(
-        f'the {package} package: pip install "pragmatic-ddd[rocketmq-compression]"'
+        f"the {package} package: in the clone of pragmatic-ddd, run "
+        'pip install ".[rocketmq-compression]"'
     )

@@ -63,7 +63,7 @@ def test_both_clients_in_one_environment_are_an_error_that_says_what_to_do(
 @pytest.mark.parametrize(
     ("versions", "advice"),
     [
-        ({}, r"is not installed; .*pip install 'pragmatic-ddd\[rocketmq-grpc\]'"),
+        ({}, r'is not installed; .*pip install "\.\[rocketmq-grpc\]"'),
         ({"rocketmq_client_python": "2.0.0"}, "uninstall the first, then install the second"),
         ({"rocketmq_python_client": "5.1.1"}, "5.1.1 is installed: .*>=5.1.2,<5.2 is needed"),
         ({"rocketmq_python_client": "5.2.0"}, "5.2.0 is installed: .*>=5.1.2,<5.2 is needed"),

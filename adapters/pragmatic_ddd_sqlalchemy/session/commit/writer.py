@@ -246,7 +246,9 @@ class OutboxWriter:
     def note_saga_start(self, connection: sa.Connection, saga: Saga) -> None:
         """Record the instance of a saga that the application itself has inserted."""
         if self.timers is None:
-            raise UnitOfWorkError(f"saga {saga.aggregate_name} needs durable=True")
+            raise UnitOfWorkError(
+                f"saga {saga.aggregate_name} needs an application with durable=True"
+            )
         start_saga(self.timers, connection, saga)
 
     def _check_jobs(self, messages: list[OutboxMessage], changes: list[TimerChange]) -> set[str]:

@@ -43,7 +43,7 @@ def batch(events: list[Step], session: Session): ...
 def test_the_options_need_durable(options):
     metadata = sa.MetaData()
     app = plain_app(sa.create_engine("sqlite://"), metadata=metadata)
-    with pytest.raises(SubscriptionError, match=r"pass durable=True"):
+    with pytest.raises(SubscriptionError, match="pass durable=True to the application"):
         app.subscriber("ship", **options)(single)
     assert not [name for name in metadata.tables if name.startswith("durable")]
 

@@ -134,5 +134,5 @@ def test_it_needs_durable_tables_and_the_extra(app, monkeypatch):
     with pytest.raises(ConfigurationError, match="durable=True"):
         plain_app(app.engine).recurring("report", "0 3 * * *", event=step)
     monkeypatch.setitem(sys.modules, "cronsim", None)
-    with pytest.raises(ConfigurationError, match=r"pragmatic-ddd\[cron\]"):
+    with pytest.raises(ConfigurationError, match=r"\.\[cron\]"):
         app.recurring("report", "0 3 * * *", event=step)

@@ -76,7 +76,7 @@ def test_a_missing_client_names_the_install_command(engine):
     with pytest.raises(importlib.metadata.PackageNotFoundError):
         importlib.metadata.distribution("rocketmq-python-client")
 
-    with pytest.raises(ConfigurationError, match=r'pip install "pragmatic-ddd\[rocketmq-grpc\]"'):
+    with pytest.raises(ConfigurationError, match=r'pip install "\.\[rocketmq-grpc\]"'):
         an_app(engine, broker="rocketmq+grpc://127.0.0.1:8081", topic="shop")
 
 
