@@ -4,6 +4,10 @@ The function takes the ``MessageContext``, which is ``None`` for a command outsi
 optionally the session. It returns a context manager that yields an object with ``get(type)``, and
 both can be sync or async. Each attempt has one scope, which closes before the commit. ``get``
 receives the type without its ``Annotated`` metadata.
+
+dishka ignores the handler's session unless the provider with ``from_context`` is its last. If a
+service depends on an HTTP request that the task never reads, pass an empty one in the scope's
+context, or dishka raises ``NoContextValueError``.
 """
 
 import contextlib

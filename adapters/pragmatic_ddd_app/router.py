@@ -91,6 +91,11 @@ class DeclaresSubscribers(ABC):
         - On MySQL and MariaDB, ``READ COMMITTED`` replaces the default isolation level, so that
           later reads are fresh. A level that you set on the engine or the server still applies.
         - ``session.close()``, or a commit of the session's connection, fails the attempt.
+        - After a ``commit()`` or ``rollback()`` inside ``with session.begin_nested()``, a
+          ``rollback()`` before the next ``commit()`` fails the attempt.
+
+        If a service has an async factory in punq, the library awaits its coroutine, unless the
+        parameter's annotation is awaitable. Such a factory cannot be a singleton.
 
         Args:
             name: The subscriber's name, unique for each event. It is stored with an inbox or

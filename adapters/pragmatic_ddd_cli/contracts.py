@@ -51,7 +51,11 @@ def lock(
     ] = None,
     app: options.App = None,
 ) -> int:
-    """Record the events' schemas in a file to commit. Rejects breaking changes."""
+    """Record the events' schemas in a file to commit. Rejects breaking changes.
+
+    It connects to nothing. It exits with 1 for a breaking change, and with 2 for an invalid file or
+    option.
+    """
     path = _own_file(file)
     locked = _read(path) if path.exists() else None
     try:
@@ -100,7 +104,13 @@ def check(
     app: options.App = None,
     as_json: options.Json = False,
 ) -> int:
-    """Exit with 1 if a change breaks stored events or deployed consumers."""
+    """Exit with 1 if a change breaks stored events or deployed consumers.
+
+    It connects to nothing, and exits with 2 for an invalid file or option.
+
+    The JSON result has `ok`, `unlocked` and `breaks`. Each break has `event`, `problem`, `fix` and
+    a `direction`, which is `stored`, `consumers` or `producer`.
+    """
     if producer and file:
         raise CommandError("--producer cannot be combined with --file", USAGE_ERROR)
     if (latest or unrelated) and not producer:

@@ -47,7 +47,17 @@ def rebuild(
     database: options.Database = None,
     as_json: options.Json = False,
 ) -> None:
-    """Empty a read model's tables, and apply all its events again."""
+    """Empty a read model's tables, and apply all its events again.
+
+    It needs `--app`. The workers do the rebuilding, so the command stops waiting, and exits with 0,
+    if none is running or none starts the load. It exits with 1 if the rebuild is rejected, the load
+    fails, or a dead letter or a pause keeps it from finishing.
+
+    The JSON result has `name`, `tables`, `dry_run` and `finished`. `rows` counts the rows to delete
+    from each table, `events` counts the events to apply, and `oldest` is when the first of them was
+    stored. `first_row_id` and `history_start` give the start of the whole history, and are 1 and
+    null if it is empty. `gaps` lists the findings that need `--partial`, and `warnings` the others.
+    """
 
     def on_plan(plan: RebuildPlan) -> None:
         for warning in (*plan.gaps, *plan.warnings):

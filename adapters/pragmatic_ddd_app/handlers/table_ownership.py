@@ -1,4 +1,8 @@
-"""Warns of rows that a rebuild would delete without recreating them, or would fail to delete."""
+"""Warns of rows that a rebuild would delete without recreating them, or would fail to delete.
+
+It sees only the statements that SQLAlchemy builds on the application's engine, inside a handler, so
+it misses textual SQL.
+"""
 
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -27,6 +27,9 @@ class EnumValueType(sa.types.TypeDecorator[EnumT]):
     Strings sort as text and are compared exactly. Unknown stored values are passed to the enum's
     ``_missing_``.
 
+    The column is an ``INTEGER`` for integers. For strings, it is a ``VARCHAR`` on MySQL and
+    MariaDB, and ``TEXT`` elsewhere.
+
     Args:
         kind: The enum class.
         length: The maximum length of a value, in characters. Allow for future members.

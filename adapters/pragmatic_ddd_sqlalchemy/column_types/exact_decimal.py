@@ -73,6 +73,10 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
     are also accepted. SQLite holds up to 18 digits, as a scaled integer that raw SQL sees without
     the decimal point. Sums are exact; compute averages in Python.
 
+    The column is a ``BIGINT`` on SQLite, and ``NUMERIC(precision, scale)`` elsewhere. On SQLite,
+    ``coalesce``, ``case``, and ``min`` or ``max`` with several arguments need operands of one
+    scale, so write a constant as ``sa.literal(20, column.type)``.
+
     Args:
         precision: The total number of digits, 1 to 65.
         scale: The number of decimal places, 0 to 30 and at most ``precision``.

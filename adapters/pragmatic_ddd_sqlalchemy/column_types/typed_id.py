@@ -18,6 +18,9 @@ class IdType(sa.types.TypeDecorator[T]):
 
     Queries accept an id, its plain value, or its text in an event's ``aggregate_id``.
 
+    Text is a ``VARCHAR`` on MySQL and MariaDB, and ``TEXT`` elsewhere. On SQLite, an integer is an
+    ``INTEGER``. SQLAlchemy's ``Uuid`` is ``UUID`` on PostgreSQL, and ``CHAR(32)`` on SQLite.
+
     Args:
         kind: A subclass of ``str``, ``int`` or ``UUID``, or a frozen attrs class, dataclass or
             pydantic model with one field of such a type.

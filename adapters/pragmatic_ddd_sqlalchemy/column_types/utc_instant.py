@@ -26,6 +26,9 @@ class UtcInstantType(sa.types.TypeDecorator[dt.datetime]):
 
     The first and last 16 hours of Python's datetime range are also rejected. PostgreSQL returns
     values in the session's time zone, where they could fall in the year 0 or 10000.
+
+    Values keep their microseconds. The column is a ``TIMESTAMP WITH TIME ZONE`` on PostgreSQL,
+    ``DATETIME(6)`` on MySQL and MariaDB, and ``DATETIME`` on SQLite.
     """
 
     impl = sa.DateTime(timezone=True)

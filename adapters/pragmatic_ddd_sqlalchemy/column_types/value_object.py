@@ -51,6 +51,9 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
     or more are rejected, because ``JSONB`` cannot store the former and returns the latter as
     integers.
 
+    The column is ``JSONB`` on PostgreSQL, ``LONGTEXT`` on MySQL and MariaDB, and ``TEXT`` on
+    SQLite.
+
     Args:
         codec: Converts values to and from JSON.
 

@@ -10,6 +10,11 @@
       ...
 
 Releases before 0.6.0 show this text as it is, and replace it with a plain traceback.
+
+The text lists the last five failed attempts, in lines of up to 400 characters, and has at most
+20,000 characters in all. Consecutive failures that use no attempt share one line, which shows the
+latest. A replay keeps the lines, and counts from 1 again. They are removed when the delivery is
+done, erased or purged.
 """
 
 import datetime as dt

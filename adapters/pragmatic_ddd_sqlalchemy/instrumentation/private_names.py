@@ -4,6 +4,18 @@ They are the reason for the upper bound on its version. A test checks that the i
 each of them. The core uses some too, in ``pragmatic_ddd/_orm.py``.
 
 ``Base`` stands for a declarative base, and ``instance`` for a mapped object.
+
+The library also uses private names of these packages, whose versions have no upper bound:
+
+- Alembic's ``AutogenContext.run_object_filters``, to hide false differences from autogenerate.
+- attrs' ``fields.__code__`` and ``fields_dict.__code__``, so that ``attrs.fields`` accepts a
+  declarative entity, while other libraries do not take it for an attrs class.
+- PyMySQL's ``_sock``, and pg8000's ``_usock`` and ``_backend_key_data``, which give a connection's
+  socket and its session id on the server, for timeouts.
+- Python's ``threading._register_atexit``, so that running jobs can finish before Python closes its
+  thread pools. If the hook is missing, the library skips it.
+- Python's ``atexit._run_exitfuncs``, with which the relay's command runs the exit handlers under a
+  timeout.
 """
 
 PRIVATE_NAMES = (

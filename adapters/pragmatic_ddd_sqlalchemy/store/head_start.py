@@ -7,6 +7,9 @@ any release follow this order. Claims still verify the order within each aggrega
 
 A row that is released, replayed or woken gets the head start at once. A retry or a lease cannot,
 because it would end early. Claims give it to them after they have become due.
+
+Timers that fire together count as one commit. A store that is wired by hand, or passed to
+``Application``, has no head start.
 """
 
 import math

@@ -13,6 +13,9 @@ only if it defines ``__composite_values__``.
 A plain session frees the unchanged aggregates of a query with the execution option ``yield_per``.
 To change one later, the caller must keep the aggregate, and not only one of its values. Calling
 ``yield_per`` on the result frees nothing.
+
+The time grows quadratically if a transaction flushes once for each aggregate, as it does with a
+``get``, a savepoint or a joined command for each.
 """
 
 import contextlib

@@ -6,6 +6,10 @@ many-to-many relationship are part of the object that holds them, but the linked
 
 The search goes from each changed object up to its root, along foreign keys. It scans the session
 only for a child that does not hold its parent's primary key.
+
+If a child has a parent that cascades deletes, a change to the child counts only for that parent,
+and its other parents change only when they gain or lose it. If several parents cascade deletes to
+one class, the change counts for each whose relationship is loaded.
 """
 
 import functools

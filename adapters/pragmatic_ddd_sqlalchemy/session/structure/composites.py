@@ -1,4 +1,9 @@
-"""Warns about a composite of an aggregate that is annotated as optional, but is never ``None``."""
+"""Warns about a composite of an aggregate that is annotated as optional, but is never ``None``.
+
+For an optional value, write ``Mapped[Money | None]`` and do not pass the class to ``composite``.
+Only SQLAlchemy 2.1 then loads NULL columns as ``None``. ``composite`` accepts an attrs class only
+if it takes its fields positionally and returns them from ``__composite_values__``.
+"""
 
 import re
 from typing import Any
