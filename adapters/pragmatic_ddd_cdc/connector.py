@@ -2,6 +2,10 @@
 
 The connector sees only flushed commits, so ``synchronous_commit=off`` adds latency. On PostgreSQL,
 it also decodes the log of the service's other tables.
+
+An interrupted snapshot starts again by itself, on PostgreSQL with a new slot. Except on MariaDB,
+any restart after the loss of the slot or the binary log also takes a new snapshot. The warning
+about an old Debezium sees only the newest version on the Connect worker that responds.
 """
 
 import contextlib

@@ -4,6 +4,8 @@ Normally the connector emits a logical message, which needs no table and no priv
 logical slot of the database receives it, and another Debezium connector would stop at it unless it
 has a topic for such messages. So where there is another slot, the connector emits nothing, and the
 ``relay`` role inserts and deletes an outbox row instead, which is routed to the heartbeat topic.
+
+Other readers of the outbox's changes see these rows, whose event type is ``cdc heartbeat``.
 """
 
 import logging

@@ -1,7 +1,8 @@
 """Notices a task that has stopped reading the binary log.
 
-Debezium's own reconnect can skip the rest of a transaction, so it is turned off. A task whose
-connection has gone silent then stays ``RUNNING`` until it is restarted from its committed offset.
+On MariaDB, Debezium's own reconnect can skip the rest of a transaction that has a SAVEPOINT, so it
+is turned off, on MySQL too. A task whose connection has gone silent then stays ``RUNNING`` until it
+is restarted from its committed offset.
 
 A task is restarted if rows wait and it makes no progress for 30 s, or for twice its
 ``connect.keep.alive.interval.ms``. Without read-back or ``Describe`` on the heartbeat topic, that

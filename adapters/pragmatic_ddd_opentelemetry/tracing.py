@@ -47,6 +47,24 @@ class Tracing:
     An event with a malformed ``traceparent`` starts new traces, and a ``tracestate`` of more than
     4,096 characters is dropped. A batch links to at most ``OTEL_SPAN_LINK_COUNT_LIMIT`` contexts.
 
+    A ``send`` span has the kind CLIENT, and a ``process`` span CONSUMER. They have these
+    attributes, of which a batch keeps those that its events share:
+
+    - ``messaging.system`` is the kind of broker, or ``pragmatic_ddd`` without one.
+    - ``messaging.operation.name`` and ``messaging.operation.type`` are ``send`` or ``process``.
+    - ``messaging.destination.name`` is the topic, or without a broker the event's name.
+    - ``messaging.message.id``, ``cloudevents.event_type`` and ``cloudevents.event_subject`` are the
+      event's id, name and aggregate id.
+    - ``messaging.message.conversation_id`` is the header ``correlation-id``, if present.
+    - ``messaging.destination.subscription.name`` is the subscriber of a ``process`` span, and
+      ``messaging.consumer.group.name`` is its group on a broker.
+    - ``messaging.batch.message_count`` is the size of a batch with several events.
+    - ``error.type`` is the exception's class, unless that is an uncounted ``RetryLater``.
+
+    Database instrumentation traces an event's insert and a subscriber's statements, but not the
+    library's background statements. Redis instrumentation does not see the Redis adapter, which
+    bypasses redis-py's client class. The ``outbox_tester`` fixture creates no spans.
+
     Args:
         provider: The tracer provider. Defaults to the global one, which may be set later.
 

@@ -1,4 +1,8 @@
-"""Reads, redrives and discards the messages of the queue ``<group>-dead-letter``."""
+"""Reads, redrives and discards the messages of the queue ``<group>-dead-letter``.
+
+A message has no position in a queue, so a dead letter's id is a hash of its content. Dead letters
+are listed by the time of their failure, because reading them can reorder the queue.
+"""
 
 import contextlib
 import datetime as dt

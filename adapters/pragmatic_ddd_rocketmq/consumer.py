@@ -7,6 +7,9 @@ the broker, so neither of them ever dead-letters it.
 
 Before librocketmq 2.2.0, shutting a consumer down crashes the process. It is then only ``STOPPED``:
 it handles no more messages, but keeps its queues until the process exits.
+
+It resumes within about 30 s after an outage. Its locks can remain for a minute after it has
+stopped.
 """
 
 import datetime as dt

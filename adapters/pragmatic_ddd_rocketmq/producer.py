@@ -8,6 +8,10 @@ Native producers are never shut down; idle ones are reused. A shutdown interrupt
 thread, and aborts the process if that thread is in a destructor (``boost::thread_interrupted`` in
 the destructor of ``TopicPublishInfo``, in librocketmq 2.1.0). An idle producer costs its threads
 and a heartbeat every 30 s.
+
+The native client cannot use a proxy's remoting port, because its requests name no broker. If a
+broker has ``autoCreateTopicEnable``, it can write to a read-only topic. It reports a missing
+replica only as a timeout, unless its send timeout exceeds the broker's ``slaveTimeout``.
 """
 
 import ctypes

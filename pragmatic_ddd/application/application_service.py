@@ -1,11 +1,5 @@
 """An optional base class for application services with one method per command.
 
-For example::
-
-    class OrderService(ApplicationService):
-        def pay(self, command: PayOrder) -> None:
-            self._change(Order, command.order_id, lambda order: order.pay(command.reference))
-
 The class only saves each method from handling the unit of work. Services do not have to use it.
 """
 
@@ -31,14 +25,28 @@ class ApplicationService:
     """Executes commands on new aggregates and on aggregates loaded by id.
 
     A subclass calls ``_create`` and ``_change``, or their dry runs ``_try_create`` and
-    ``_try_change``. This one joins the transaction of the subscriber that it is injected into::
+    ``_try_change``. This one joins the transaction of a session, such as a subscriber's:
 
-        class Payments(ApplicationService):
-            def __init__(self, session: Session) -> None:
-                super().__init__(commands_in(session))
-
-            def pay(self, order_id: str) -> None:
-                self._change(Order, order_id, Order.pay)
+    >>> import sqlalchemy as sa
+    >>> from sqlalchemy.orm import Session
+    >>> from examples.shop import Base, Order, OrderPaid, place_order
+    >>> from pragmatic_ddd_app import Application, commands_in
+    >>> class Payments(ApplicationService):
+    ...     def __init__(self, session: Session) -> None:
+    ...         super().__init__(commands_in(session))
+    ...
+    ...     def pay(self, order_id: str) -> Order:
+    ...         return self._change(Order, order_id, Order.pay)
+    >>> app = Application.service(
+    ...     "shop", sa.create_engine("sqlite://"), metadata=Base.metadata, events=[OrderPaid]
+    ... )
+    >>> Base.metadata.create_all(app.engine)
+    >>> app.execute(place_order, "o1", "teapot")
+    >>> with app.session() as session:
+    ...     print(Payments(session).pay("o1").status)
+    ...     session.commit()
+    paid
+    >>> app.engine.dispose()
 
     With a ``CommandExecutor``, each command commits separately instead. A service is synchronous,
     so call it through ``run_sync`` on an ``AsyncSession``. A dataclass must declare ``commands`` as

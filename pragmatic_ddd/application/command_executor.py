@@ -1,11 +1,5 @@
 """Executes each command on one aggregate, in a separate unit of work.
 
-For example::
-
-    executor = CommandExecutor(units_of_work)
-    executor.execute(Order.place("o1"), rule=ORDER_RULES)
-    executor.execute(lambda work: work.get(Order, "o1"), Order.pay, rule=ORDER_RULES)
-
 The type of unit of work determines whether events go through an outbox.
 """
 
@@ -59,13 +53,23 @@ class CommandExecutor:
     """Opens and closes a unit of work for each command.
 
     Pass a new aggregate or a function that loads one, optionally followed by the logic to apply and
-    a rule set. Unlike ``app.execute``, it neither injects services nor retries conflicts::
+    a rule set as ``rule``. Unlike ``app.execute``, it neither injects services nor retries
+    conflicts:
 
-        commands = CommandExecutor(app.unit_of_work)
-        commands.execute(Order(id="o1", product="teapot", status="unpaid"))
-        commands.execute(lambda work: work.get(Order, "o1"), Order.pay, rule=ORDER_RULES)
-        result = commands.try_execute(lambda work: work.get(Order, "o1"), Order.pay)
-        print(result.refusal)  # order o1 is already paid
+    >>> import sqlalchemy as sa
+    >>> from examples.shop import Base, Order, OrderPaid
+    >>> from pragmatic_ddd_app import Application
+    >>> app = Application.service(
+    ...     "shop", sa.create_engine("sqlite://"), metadata=Base.metadata, events=[OrderPaid]
+    ... )
+    >>> Base.metadata.create_all(app.engine)
+    >>> commands = CommandExecutor(app.unit_of_work)
+    >>> order = commands.execute(Order(id="o1", product="teapot", status="unpaid"))
+    >>> commands.execute(lambda work: work.get(Order, "o1"), Order.pay).status
+    'paid'
+    >>> print(commands.try_execute(lambda work: work.get(Order, "o1"), Order.pay).refusal)
+    order o1 is already paid
+    >>> app.engine.dispose()
 
     A failed command undoes what its logic did to the aggregate, and discards those events. Make
     each change in the logic, because a new or detached aggregate keeps its earlier changes. If the

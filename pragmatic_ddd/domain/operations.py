@@ -29,11 +29,22 @@ class EntityOperation:
 class OperationRegistry:
     """Base class for listing a model's operations.
 
-    Declare the operations as class attributes::
+    Declare the operations as class attributes, and pass the registry to an aggregate class:
 
-        class OrderOperations(OperationRegistry):
-            PAY = EntityOperation("shop.order.pay", "the customer pays")
-            CANCEL = EntityOperation("shop.order.cancel", "the customer withdraws")
+    >>> from pragmatic_ddd import AggregateRoot
+    >>> class BasketOperations(OperationRegistry):
+    ...     EXPIRE = EntityOperation("shop.basket.expire", "the customer did not return")
+    >>> class BasketEmptied(DomainEvent, name="shop.basket.emptied"): ...
+    >>> class Basket(AggregateRoot, name="shop.basket", operations=BasketOperations):
+    ...     id: str
+    ...
+    ...     def expire(self) -> None:
+    ...         self.record_operation(BasketOperations.EXPIRE)
+    ...         self.collect_event(BasketEmptied(aggregate_id=self.id))
+    >>> basket = Basket(id="b1")
+    >>> basket.expire()
+    >>> basket.triggered_events.snapshot()[0].operation_code
+    'shop.basket.expire'
 
     A duplicate code raises ``TypeError`` when the class is defined.
 
@@ -41,10 +52,8 @@ class OperationRegistry:
     their names. A registry may use these names or codes for operations of its own. Neither is
     recorded automatically.
 
-    Pass the registry as an aggregate's class keyword ``operations=``, and call
-    ``self.record_operation(OrderOperations.PAY)`` before ``collect_event``. The code becomes the
-    event's ``operation_code`` and the header ``operation-code``. Without a registry, operations are
-    optional and any code is accepted.
+    An event gets the code of the operation that was recorded last, which is also sent as the header
+    ``operation-code``. Without a registry, operations are optional and any code is accepted.
 
     A commit clears ``triggered_operations``, and so does a rollback for a loaded aggregate. Rolling
     back a savepoint discards its events but keeps its operations.

@@ -303,7 +303,10 @@ class ISingleConnectionStore(Protocol):
     @property
     @abstractmethod
     def has_single_connection(self) -> bool:
-        """If true, the relay waits for a slow batch instead of calling from another thread."""
+        """If true, the relay waits for a slow batch instead of calling from another thread.
+
+        A wrapper of a store must forward it.
+        """
 
 
 class INotifyingStore(Protocol):

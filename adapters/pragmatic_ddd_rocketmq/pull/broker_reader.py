@@ -1,4 +1,8 @@
-"""Consumes from one broker, in a thread of its own, so that its outage delays no other broker."""
+"""Consumes from one broker, in a thread of its own, so that its outage delays no other broker.
+
+A proxy does not announce that a group's members have changed. Through one, a queue is handed over
+at the next periodic rebalance, after about 5 s.
+"""
 
 import logging
 import math

@@ -8,6 +8,9 @@ relay claims it, counts it as backlog or purges it, not even a relay of an earli
 
 The connector sends every INSERT and ignores updates. A row that was requeued by an UPDATE, such as
 a resend or a replay, is therefore deleted and inserted again, as is one that it has skipped.
+
+The new row has the same ``message_id``, but a new ``id`` and ``created_at``, and no attempts. Such
+rows keep their order among themselves, but follow newer events.
 """
 
 import datetime as dt

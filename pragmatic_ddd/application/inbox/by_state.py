@@ -124,15 +124,31 @@ def once_by_state(
     ``Application(durable=True)`` replaces it, because durable subscribers drop duplicates
     themselves. It keeps working, but gets no new features.
 
-    Register the result with its event type::
+    Register the result with its event type, as in
+    ``app.subscriber("payments", event_type=PaymentReceived)(record_payment)``. This example calls
+    it directly, and the second call is dropped:
 
-        record_payment = once_by_state(
-            app.unit_of_work,
-            Shipment,
-            is_applied=lambda shipment, paid: shipment.state != "waiting",
-            apply=Shipment.pay,
-        )
-        app.subscriber("shipment", event_type=OrderPaid)(record_payment)
+    >>> import sqlalchemy as sa
+    >>> from examples.shop import Base, Order, OrderPaid, place_order
+    >>> from pragmatic_ddd_app import Application
+    >>> class PaymentReceived(DomainEvent, name="bank.payment.received"): ...
+    >>> app = Application.service(
+    ...     "shop", sa.create_engine("sqlite://"), metadata=Base.metadata, events=[OrderPaid]
+    ... )
+    >>> Base.metadata.create_all(app.engine)
+    >>> app.execute(place_order, "o1", "teapot")
+    >>> record_payment = once_by_state(
+    ...     app.unit_of_work,
+    ...     Order,
+    ...     is_applied=lambda order, event: order.status != "unpaid",
+    ...     apply=lambda order, event: order.pay(),
+    ... )
+    >>> received = PaymentReceived(aggregate_id="o1")
+    >>> record_payment(received)
+    >>> record_payment(received)
+    >>> app.store.backlog().pending  # the order has raised one OrderPaid
+    1
+    >>> app.engine.dispose()
 
     It logs a warning when it drops a redriven event, which may never have been applied. An outage
     while it loads the aggregate uses no attempt, but a failed commit does.

@@ -1,4 +1,13 @@
-"""Finds the rows of one aggregate in all the library's tables, without reading their payloads."""
+"""Finds the rows of one aggregate in all the library's tables, without reading their payloads.
+
+A search takes no locks. It scans the outbox, whose sent rows have no index by aggregate, and an
+erasure does so several times. The archive, the timers and the deliveries of ordered subscribers are
+found by index.
+
+A search also reads all timers of early events. It reads all deliveries of unordered subscribers,
+unless the aggregate is this service's own and there is an archive. An erasure also reads the
+group's deliveries that are not DONE.
+"""
 
 import datetime as dt
 import json

@@ -18,6 +18,8 @@ class Outcome(enum.StrEnum):
     """The state of a job or event. If its subscribers differ, the first of these applies.
 
     ``PUBLISHED`` means that it has left the outbox, and that this database knows no more.
+
+    In a running batch, only the first event of each aggregate is ``RUNNING``.
     """
 
     FAILED = "failed"
