@@ -17,6 +17,7 @@ x-process: &process
   healthcheck:
     test: python -c "from urllib.request import urlopen; urlopen('http://127.0.0.1:8000/healthz')"
     interval: 10s
+    start_period: 1m
 
 services:
   web:
@@ -36,6 +37,7 @@ services:
 
   database:
     image: postgres:17
+    restart: unless-stopped
     environment:
       POSTGRES_USER: shop
       POSTGRES_PASSWORD: development-only
@@ -44,6 +46,7 @@ services:
       test: pg_isready --username=shop --host=127.0.0.1
       interval: 2s
       retries: 30
+      start_period: 1m
 
 volumes:
   database:

@@ -126,6 +126,14 @@ def _buy_a_teapot(address: str) -> None:
         eventually(lambda: client.get("/orders/order-1").json()["status"] == "packed", seconds=60)
 
 
+def test_a_generated_migration_has_sorted_imports(project: Project) -> None:
+    pytest.importorskip("ruff")
+
+    project.run("alembic", "revision", "-m", "Add a column")
+
+    project.run("ruff", "check", "--select=I", "migrations")
+
+
 def test_it_installs_the_wheel_of_this_version() -> None:
     library = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     example = tomllib.loads((_EXAMPLE / "pyproject.toml").read_text(encoding="utf-8"))["project"]
