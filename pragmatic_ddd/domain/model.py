@@ -94,15 +94,28 @@ class FrozenModel:
             """Reject positional arguments clearly. ``__init__`` keeps its signature."""
             if args:
                 _check_positional(cls, len(args))
+            # Its constructor would omit the inherited fields. No hook runs after that decorator.
+            if "__pydantic_validator__" in cls.__dict__ and _is_frozen_by_dataclass(cls):
+                raise TypeError(
+                    f"{cls.__name__} cannot be a pydantic dataclass: remove its decorator, and "
+                    "use a pydantic model as a field if you need validation"
+                )
             return super().__new__(cls)
 
 
 def _inherit_frozen_methods(cls: type) -> None:
     """Remove the class's copies, on which a frozen decorator would fail with an obscure error."""
+    # The methods of a frozen dataclass reject its own fields, and pass the others on to its base.
+    bases = [base for base in cls.__mro__[1:] if not _is_frozen_by_dataclass(base)]
     for name in ("__setattr__", "__delattr__"):
-        inherited = next(vars(base)[name] for base in cls.__mro__[1:] if name in vars(base))
+        inherited = next(vars(base)[name] for base in bases if name in vars(base))
         if vars(cls).get(name) is inherited:
             delattr(cls, name)
+
+
+def _is_frozen_by_dataclass(cls: type) -> bool:
+    options = vars(cls).get("__dataclass_params__")
+    return issubclass(cls, FrozenModel) and options is not None and options.frozen
 
 
 def _check_positional(cls: type[Any], count: int) -> None:

@@ -57,7 +57,7 @@ class CommandFunction:
         self._is_async = context.sessions.is_async
         self._values = values
         if keywords:
-            fix = ValueParameters(self.name, function, len(values) + len(keywords)).fix()
+            fix = ValueParameters(self.name, function, len(values) + len(keywords)).fix(keywords)
             raise self._error(f"takes its values by position, got {'=, '.join(keywords)}=: {fix}")
         parameters = signatures.parameters(function, len(values), self._checked_parameters)
         self.session_class: type | None = None

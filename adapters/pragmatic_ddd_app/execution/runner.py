@@ -2,7 +2,7 @@
 
 import dataclasses
 from collections.abc import Callable, Collection, Iterator
-from types import CoroutineType
+from types import CoroutineType, FunctionType
 from typing import cast
 
 import attrs
@@ -13,6 +13,7 @@ from sqlalchemy.util import greenlet_spawn
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError
+from pragmatic_ddd_app.execution.bound import bound_aggregates, warn_if_changed_outside
 from pragmatic_ddd_app.execution.function import CommandFunction
 from pragmatic_ddd_app.execution.signatures import SignatureCache
 from pragmatic_ddd_app.execution.transactions import joined_transaction, kept_open, new_transaction
@@ -70,7 +71,8 @@ class CommandRunner:
             raise TypeError(f"attempts must be an int, got {safe_repr(attempts)}")
         if attempts < 1:
             raise ValueError(f"attempts must be at least 1, got {attempts}")
-        execution = _Execution(context.sessions, self.outbox, checked, attempts)
+        bound = [] if isinstance(function, FunctionType) else bound_aggregates(function)
+        execution = _Execution(context.sessions, self.outbox, checked, attempts, bound)
         if not context.sessions.is_async:
             return execution.run()
         coroutine = cast("CoroutineType[object, object, object]", greenlet_spawn(execution.run))
@@ -84,6 +86,7 @@ class _Execution:
     outbox: sa.Table
     function: CommandFunction
     attempts: int
+    bound: list[AggregateRoot]
 
     def run(self) -> object:
         caller = RunningCall.of(self.sessions)
@@ -103,6 +106,8 @@ class _Execution:
             try:
                 with new_transaction(work, self.outbox):
                     result, returned = self._call(work)
+                    if self.bound:
+                        warn_if_changed_outside(self.function.name, self.bound, work.session)
             except Exception as error:
                 if not _is_safe_to_retry(error, work):
                     raise

@@ -9,7 +9,7 @@ import enum
 import functools
 import inspect
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import attrs
 
@@ -33,9 +33,12 @@ class ValueParameters:
     @functools.cached_property
     def _positional(self) -> list[Parameter]:
         """Lazy, because a released program's only value may have an annotation that raises."""
+        return self._parameters(POSITIONAL)
+
+    def _parameters(self, kinds: Collection[object]) -> list[Parameter]:
         parameters = []
         for position, declared in enumerate(self._signature.parameters.values()):
-            if declared.kind in POSITIONAL:
+            if declared.kind in kinds:
                 annotation = annotation_of(self._function, position)
                 parameters.append(Parameter(declared.name, annotation, source_of(annotation)))
         return parameters
@@ -65,30 +68,42 @@ class ValueParameters:
         got = counted(self._count, "value")
         return TypeError(f"command {self._name!r} got {got}: {self.fix()}")
 
-    def fix(self) -> str:
+    def fix(self, keywords: Collection[str] = ()) -> str:
         """Return the right call, and the right signature if the values do not come first."""
-        expected = self._expected()
+        expected = self._expected(keywords)
         names = [parameter.name for parameter in expected]
         call = f"call app.execute({', '.join([self._name, *names])})"
         if expected == self._positional[: len(expected)]:
             return call
-        others = [name for name in self._signature.parameters if name not in names]
-        return f"put the values first, as in {self._name}({', '.join(names + others)}), and {call}"
+        return f"put the values first, as in {self._name}({self._reordered(names)}), and {call}"
 
-    def _expected(self) -> list[Parameter]:
+    def _reordered(self, values: list[str]) -> str:
+        declared = self._signature.parameters
+        others = [name for name in declared if name not in values]
+        shown = [f"{name}=..." if self._has_default(name) else name for name in values + others]
+        if others and any(map(self._has_default, declared)):
+            shown.insert(len(values), "*")  # lets a required parameter follow a default
+        return ", ".join(shown)
+
+    def _has_default(self, name: str) -> bool:
+        return self._signature.parameters[name].default is not inspect.Parameter.empty
+
+    def _expected(self, keywords: Collection[str] = ()) -> list[Parameter]:
         expected: list[Parameter] = []
         follows_transaction = False
-        for parameter in self._positional:
+        keyword_only = self._parameters([inspect.Parameter.KEYWORD_ONLY])
+        for parameter in self._positional + keyword_only:
+            is_late = follows_transaction or parameter in keyword_only
+            is_named = parameter.name in keywords
             if parameter.is_transactional:
                 follows_transaction = bool(expected)
-            elif self._seems_value(parameter, len(expected), is_late=follows_transaction):
+            elif is_named or self._seems_value(parameter, len(expected), is_late=is_late):
                 expected.append(parameter)
-        return expected
+        return sorted(expected, key=lambda parameter: self._has_default(parameter.name))
 
     def _seems_value(self, parameter: Parameter, position: int, *, is_late: bool) -> bool:
         is_given = position < self._count
-        declared = self._signature.parameters[parameter.name]
-        if declared.default is not declared.empty:
+        if self._has_default(parameter.name):
             return is_given
         if is_plain_type(parameter.annotation):
             return True

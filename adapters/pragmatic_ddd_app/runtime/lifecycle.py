@@ -292,7 +292,8 @@ class Lifecycle:
         if not is_idle and self._roles and _test_run.takes_no_roles:
             raise RuntimeError(
                 "nothing delivers the events, because the pytest option pragmatic_ddd_no_roles is "
-                "set: call outbox_tester(app) first, or pass -o pragmatic_ddd_no_roles=false"
+                "set: first call outbox = outbox_tester(app, engine=test_engine), and replace each "
+                "service that has real effects with outbox.override(Service, fake)"
             )
         return is_idle
 

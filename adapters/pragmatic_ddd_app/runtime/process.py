@@ -147,7 +147,7 @@ class Runtime:
             self._started = stack.pop_all()
         if not self._checks_only:
             subscriptions.log_warnings(roles, self._excluded)
-        _logger.info("application started with the roles: %s", ", ".join(sorted(roles)) or "none")
+        _log_start(roles)
 
     def shutdown(self) -> None:
         """Stop everything, within the parts' own timeouts."""
@@ -357,3 +357,10 @@ class Runtime:
                 store.validate_schema(table)
         if wiring.sends and not self.senders.are_elsewhere:
             store.check_may_send()
+
+
+def _log_start(roles: frozenset[str]) -> None:
+    if roles:
+        _logger.info("application started with the roles: %s", ", ".join(sorted(roles)))
+    else:  # also the role "write" without a broker
+        _logger.info("application started: it stores events, and leaves their delivery to a worker")

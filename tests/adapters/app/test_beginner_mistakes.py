@@ -314,3 +314,41 @@ def test_a_short_grace_period_names_the_setting_that_allows_it(new_app):
     settings = {"outbox.grace": "5s", "event.local.longest-call": "2s"}
     with new_app(routers=[router_for(OrderPaid)], durable=True, settings=settings):
         pass
+
+
+def test_an_event_and_its_base_can_both_be_frozen_dataclasses():
+    @dataclasses.dataclass(frozen=True)
+    class PriceEvent(DomainEvent):
+        cents: int = 1
+
+    @dataclasses.dataclass(frozen=True)
+    class Priced(PriceEvent, name="beginner.priced"):
+        currency: str
+
+    class Repriced(Priced, name="beginner.repriced"):
+        pass
+
+    for event_class in (Priced, Repriced):
+        event = event_class(aggregate_id=1, currency="EUR")
+        assert attrs.asdict(attrs.evolve(event, cents=2)) == attrs.asdict(event) | {"cents": 2}
+        for name in ("aggregate_id", "cents", "currency"):
+            with pytest.raises(AttributeError):
+                setattr(event, name, "changed")
+
+
+def test_an_event_cannot_be_a_frozen_pydantic_dataclass():
+    pydantic_dataclasses = pytest.importorskip("pydantic.dataclasses")
+
+    @pydantic_dataclasses.dataclass(frozen=True)
+    class Priced(DomainEvent, name="beginner.priced"):
+        cents: int
+
+    with pytest.raises(TypeError, match="pydantic dataclass: remove its decorator"):
+        Priced(aggregate_id=1, cents=1)
+
+
+def test_a_writer_without_a_broker_logs_what_it_does(new_app, caplog):
+    caplog.set_level(logging.INFO)
+
+    with new_app(events=[OrderPaid], roles="write"):
+        assert "application started: it stores events" in caplog.text

@@ -156,6 +156,21 @@ def test_a_wrong_call_is_shown_the_right_one(execute, work_class):
         execute(lambda value: value.missing, 1)
 
 
+def test_the_suggested_signature_is_valid_and_takes_every_value(execute, work_class):
+    def named(order_id: int, work: work_class, *, count: int): ...
+    def priced(order_id: int, *, fees: Fees, amount: Money): ...
+    def optional(order_id: int, work: work_class, count=3): ...
+
+    with pytest.raises(TypeError, match=r"named\(order_id, count, work\)"):
+        execute(named, 1, count=5)
+    with pytest.raises(TypeError, match=r"named\(order_id, count, work\)"):
+        execute(named, 1, 5)
+    with pytest.raises(TypeError, match=r"priced\(order_id, amount, fees\)"):
+        execute(priced, 1, amount=Money(5))
+    with pytest.raises(TypeError, match=r"optional\(order_id, count=\.\.\., \*, work\)"):
+        execute(optional, 1, 5)
+
+
 def test_a_missing_object_may_be_a_value_or_a_service(execute, work_class):
     def pay(order_id: int, amount: Money, work: work_class): ...
 

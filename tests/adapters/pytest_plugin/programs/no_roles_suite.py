@@ -46,7 +46,7 @@ def test_a_tester_delivers(outbox_tester):
 def test_the_restart_after_a_tester_takes_no_roles(caplog):
     app.execute(request, "real")
 
-    with pytest.raises(RuntimeError, match="pragmatic_ddd_no_roles"):
+    with pytest.raises(RuntimeError, match=r"pragmatic_ddd_no_roles.*engine=.*override"):
         app.wait_until_idle(dt.timedelta())
     assert list(app.health().components) == ["application"]
     assert not caplog.text
