@@ -43,5 +43,5 @@ def number(value: float) -> str:
 def duration(value: dt.timedelta) -> str:
     """Format a duration in its largest unit."""
     seconds = max(0.0, value.total_seconds())
-    unit, size = next((one for one in _UNITS if seconds >= one[1]), ("ms", 0.001))
+    unit, size = next((entry for entry in _UNITS if seconds >= entry[1]), ("ms", 0.001))
     return f"{number(seconds / size)} {unit}"

@@ -115,9 +115,9 @@ class DeclaresSubscribers(ABC):
             allow_commit: Lets the handler pass its session to short CRUD helpers that commit.
                 ``commit()`` and ``rollback()`` then act on a savepoint, and nothing is stored until
                 the handler returns, so a task that saves its progress should keep its own session.
-                It needs ``Application(durable=True)`` or an inbox.
+                It needs durable subscribers or an inbox.
             concurrency: How many aggregates each process handles at once. This and the following
-                arguments need ``Application(durable=True)``.
+                arguments need durable subscribers, which ``Application.service`` always has.
             batch_size: Passes a list of up to this many events, in one transaction.
             retry: The number of attempts, the backoff, and the exceptions that are special.
             delay: The time between an event's arrival and the first attempt.

@@ -104,7 +104,7 @@ class SqlAlchemyOutbox:
             ``None``, positions are not tracked.
         strict: Raise ``UnitOfWorkError`` instead of logging a warning when a commit on this
             database would leave out an aggregate's events, as a session without an outbox does.
-        timers: Stores scheduled events. ``Application(durable=True)`` sets it.
+        timers: Stores scheduled events. ``Application.service`` sets it.
 
     Raises:
         ConfigurationError: ``eager`` is set, but the store's engine is not thread-safe (in-memory

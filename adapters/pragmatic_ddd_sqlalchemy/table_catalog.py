@@ -42,7 +42,7 @@ def define_tables(
 
     Args:
         metadata: The metadata that you pass to ``Application``. The tables get its schema.
-        durable: Whether to add the five tables of ``Application(durable=True)``.
+        durable: Whether to add the five tables of ``Application.service``.
         optional: The names of further tables: ``durable_rate_limit``, ``durable_burst``,
             ``durable_read_model``, ``outbox_archive``, ``event_places`` or ``id_segment``.
 

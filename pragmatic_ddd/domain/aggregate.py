@@ -270,7 +270,7 @@ class AggregateRoot(Entity):
         at: dt.datetime | None = None,
         operation: EntityOperation | str | None = None,
     ) -> None:
-        """Set a timer that raises an event later. It needs ``Application(durable=True)``.
+        """Set a timer that raises an event later. It needs the tables of a durable application.
 
         The timer is stored atomically with the aggregate's next change. Its event gets a new
         ``event_id``, its due time as ``occurred_at``, and no aggregate version.

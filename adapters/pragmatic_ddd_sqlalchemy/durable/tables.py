@@ -48,7 +48,7 @@ class DurableTables(NamedTuple):
 
 
 def durable_tables(metadata: sa.MetaData, schema: str | None = None) -> DurableTables:
-    """Define the tables of durable subscribers, as ``Application(durable=True)`` does."""
+    """Define the tables of durable subscribers, as ``Application.service`` does."""
 
     def table(name: str, items: list[sa.schema.SchemaItem]) -> sa.Table:
         if (existing := existing_table(metadata, name, schema, DURABLE_DDL)) is not None:

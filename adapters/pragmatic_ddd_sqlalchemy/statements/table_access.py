@@ -12,7 +12,7 @@ def has_tables(tables: Sequence[sa.Table], connection: sa.Connection) -> bool:
     """Return whether these tables of one schema exist. MySQL hides those without a grant."""
     # Not has_table, which fails on MySQL for a user whose privileges are granted by table.
     names = sa.inspect(connection).get_table_names(schema_of(tables[0], connection))
-    return all(one.name in names for one in tables)
+    return all(table.name in names for table in tables)
 
 
 def if_readable(table: sa.Table, connection: sa.Connection) -> sa.Table | None:

@@ -276,7 +276,7 @@ class SqlAlchemyOutboxStore:
 
     def release(self, claimed: Sequence[ClaimedMessage]) -> int:
         return self._record_results(
-            self.internals.dialect.statements.release, [fence_of(one) for one in claimed]
+            self.internals.dialect.statements.release, [fence_of(message) for message in claimed]
         )
 
     def retry_later(self, failed: Sequence[FailedTry]) -> int:

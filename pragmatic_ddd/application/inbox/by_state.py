@@ -121,7 +121,7 @@ def once_by_state(
 ) -> StateSubscriber[EventT, AggregateT]:
     """Return a subscriber that applies each event to an aggregate once.
 
-    ``Application(durable=True)`` replaces it, because durable subscribers drop duplicates
+    ``Application.service`` replaces it, because durable subscribers drop duplicates
     themselves. It keeps working, but gets no new features.
 
     Register the result with its event type, as in

@@ -27,7 +27,7 @@ _logger = logging.getLogger(__name__)
 class CachedInbox(Generic[WorkT]):
     """Checks a cache before an inbox. Cache failures are logged, not raised.
 
-    ``Application(durable=True)`` replaces it, because durable subscribers drop duplicates
+    ``Application.service`` replaces it, because durable subscribers drop duplicates
     themselves. It keeps working, but gets no new features.
 
     If the database loses commits, for example in a restore or a failover, the cache still reports

@@ -31,7 +31,9 @@ def mapping_problems(mapper: Mapper[Any]) -> Iterator[str]:
 def _has_ambiguous_id(mapper: Mapper[Any]) -> bool:
     if "id" not in mapper.column_attrs:
         return False
-    columns = [one for one in mapper.column_attrs["id"].columns if isinstance(one, sa.Column)]
+    columns = [
+        column for column in mapper.column_attrs["id"].columns if isinstance(column, sa.Column)
+    ]
     if not columns or not set(mapper.primary_key).isdisjoint(columns):
         return False
     return not any(is_unique(column) or _has_unique_key(column) for column in columns)
@@ -39,8 +41,12 @@ def _has_ambiguous_id(mapper: Mapper[Any]) -> bool:
 
 def _has_unique_key(column: sa.Column[Any]) -> bool:
     keys: list[sa.UniqueConstraint | sa.Index] = [
-        *(one for one in column.table.constraints if isinstance(one, sa.UniqueConstraint)),
-        *(one for one in column.table.indexes if one.unique),
+        *(
+            constraint
+            for constraint in column.table.constraints
+            if isinstance(constraint, sa.UniqueConstraint)
+        ),
+        *(index for index in column.table.indexes if index.unique),
     ]
     return any(key.columns.keys() == [column.key] for key in keys)
 

@@ -273,10 +273,10 @@ class OutboxSession(TrackedSession):
             UnitOfWorkError: An aggregate would be saved without its events.
         """
         saved = list(objects)
-        for one in saved:
-            if has_events(one) and object_session(one) is not self:
+        for instance in saved:
+            if has_events(instance) and object_session(instance) is not self:
                 raise UnitOfWorkError(
-                    f"bulk_save_objects() would lose the events of {describe(one)}: use add()"
+                    f"bulk_save_objects() would lose the events of {describe(instance)}: use add()"
                 )
         self._prepare_bulk_write()
         super().bulk_save_objects(saved, return_defaults, update_changed_only, preserve_order)
