@@ -29,11 +29,14 @@ def warn_if_changed_outside(command: str, bound: list[AggregateRoot], session: S
     for aggregate in bound:
         state = instance_state(aggregate)
         may_be_merged = state.key is not None and state.key in session.identity_map
-        if state.detached and state.modified and not may_be_merged:
+        if not state.detached or not state.modified or may_be_merged:
+            continue
+        # Assigning an equal value also sets ``state.modified``.
+        if aggregate.triggered_events or session.is_modified(aggregate):
             _misuse.once("change-not-stored").warn(
                 "command %r changed the %s that is bound to it, which is outside its transaction, "
-                "so the change is not stored: execute a function that takes the id, and loads the "
-                "aggregate with work.get",
+                "so the change is not stored unless your own SQL writes it: execute a function "
+                "that takes the id, and loads the aggregate with work.get",
                 command,
                 type(aggregate).__name__,
             )

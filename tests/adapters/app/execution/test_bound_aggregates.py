@@ -56,6 +56,24 @@ def test_reading_adding_and_merging_log_nothing(bank, caplog):
 
 
 @sync_only
+@pytest.mark.parametrize(
+    ("function", "expected_codes"),
+    [
+        (lambda account, _work: setattr(account, "balance", account.balance), []),
+        (lambda account, _work: account.deposit(0), ["change-not-stored"]),
+    ],
+    ids=["without an event", "with an event"],
+)
+def test_assigning_an_equal_value_can_lose_only_an_event(bank, function, expected_codes, caplog):
+    execute_bound(bank, partial, function)
+
+    codes = [
+        record.pragmatic_ddd_code for record in caplog.records if record.name == bound.__name__
+    ]
+    assert codes == expected_codes
+
+
+@sync_only
 def test_an_aggregate_of_the_calling_command_logs_nothing(bank, caplog):
     def outer(work: IUnitOfWork):
         bank.app.execute(work.get(Account, 1).deposit, 2)
