@@ -35,7 +35,10 @@ _HEADINGS = {
 _ACCEPTANCES = {Direction.STORED: "--forget", Direction.CONSUMERS: "--consumers-ready"}
 
 # A list, because the parser would otherwise ignore all but the last of several files.
-_File = Annotated[list[Path] | None, typer.Option(help=f"The lock file. Default: {_DEFAULT_FILE}.")]
+_File = Annotated[
+    list[Path] | None,
+    typer.Option(metavar="PATH", help=f"The lock file. Default: {_DEFAULT_FILE}."),
+]
 
 
 def lock(
@@ -92,7 +95,9 @@ def check(
     ] = False,
     producer: Annotated[
         list[Path] | None,
-        typer.Option(help="Check against another service's file instead. Repeatable."),
+        typer.Option(
+            metavar="PATH", help="Check against another service's file instead. Repeatable."
+        ),
     ] = None,
     latest: Annotated[
         bool, typer.Option("--latest", help="Ignore the producer's earlier schemas.")

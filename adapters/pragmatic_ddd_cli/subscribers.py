@@ -87,7 +87,7 @@ def remove(
     table: options.Table = None,
     as_json: options.Json = False,
 ) -> None:
-    """Unregister one that left the code, and drop its events.
+    """Unregister a deleted subscriber, and drop its events.
 
     It deletes all of the subscriber's deliveries, including the finished ones that deduplicate.
     With --event-type, it deletes only the unfinished deliveries of that name. The JSON result adds

@@ -99,7 +99,8 @@ def show(
     "cancel",
     help=(
         "Delete timers and their events, by id or by filter.\n\n"
-        "A recurring event can return. The JSON result adds `ids` and `ignored`."
+        "A recurring timer stops only until a relay declares it again. "
+        "The JSON result adds `ids` and `ignored`."
     ),
 )
 @cli.command(
