@@ -1,14 +1,14 @@
 """Finds the deleted objects whose primary key or unique value another object takes.
 
 The old row is deleted first only if the ``Table`` declares the unique constraint or index. The
-database checks each row, so it still rejects two children that exchange their values, and a flush
-while the old and the new child are both listed.
+database checks each row, so it still rejects two stored children that exchange their values, and a
+flush while the old and the new child are both listed.
 """
 
 import contextlib
 import copy
 import functools
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -119,6 +119,36 @@ def reuses_row(replacement: State, replaced: State) -> bool:
         and set(mapper.tables) == set(replaced.mapper.tables)
         and mapper.identity_key_from_instance(replacement.obj()) == replaced.key
     )
+
+
+def rows_updated_too_late(session: Session, reused: Mapping[State, State]) -> set[State]:
+    """Return the reused rows that would still hold a unique value when another row takes it.
+
+    A flush updates these rows in the order of ``Session.new``, and inserts only afterwards.
+    Deleting the returned ones first therefore resolves all of their conflicts.
+
+    Args:
+        session: The session.
+        reused: Each new object that takes over a row, with the deleted object of that row.
+    """
+    late: set[State] = set()
+    taken: set[UniqueValue] = set()
+    for replacement in map(instance_state, session.new):
+        replaced = reused.get(replacement)
+        if replaced is None:
+            continue
+        old_values = set(unique_values(replaced, stored=True))
+        new_values = set(unique_values(replacement, stored=False))
+        conflicts = (old_values - new_values) & taken
+        if any(not _may_be_deferred(key) for key, _ in conflicts):
+            late.add(replaced)
+        else:
+            taken |= new_values - old_values
+    return late
+
+
+def _may_be_deferred(key: object) -> bool:
+    return isinstance(key, sa.UniqueConstraint) and bool(key.deferrable or key.initially)
 
 
 def reset_omitted_columns(state: State) -> None:

@@ -54,6 +54,38 @@ class Referrers:
         # Without their cascade: a list of aggregates that is loaded now may be stale at the commit.
         return self._find({root: [root] for root in roots}, _keys_of_aggregates)
 
+    def deletable_without_loss(self, states: Iterable[State]) -> set[State]:
+        """Return the objects whose deletion certainly affects no data outside their cascade."""
+        deletions = {state: with_cascade(state) for state in states}
+        mappers = {part.mapper for parts in deletions.values() for part in parts}
+        if not all(map(self._is_fully_visible, mappers)):
+            return set()
+        return deletions.keys() - self._find(deletions, self._affected_keys)
+
+    def _is_fully_visible(self, mapper: Mapper[Any]) -> bool:
+        connection = connection_for(self.session, mapper)
+        for table in tables_of(mapper):
+            keys = self._affected_keys(table, mapper)
+            is_searchable = all(self.catalog.can_search(connection, key) for key in keys)
+            if not is_searchable or any(self.catalog.gaps(connection, table, mapper)):
+                return False
+        return True
+
+    def _affected_keys(self, table: sa.Table, mapper: Mapper[Any]) -> list[sa.ForeignKeyConstraint]:
+        references = self.catalog.references(connection_for(self.session, mapper), table, mapper)
+        # The session deletes an object's many-to-many links even if its row is reused.
+        link_columns = {
+            column
+            for relationship in mapper.relationships
+            if relationship.secondary is not None and not relationship.passive_deletes
+            for _, column in relationship.synchronize_pairs
+        }
+        return [
+            key
+            for key, effect in references.items()
+            if effect is not Effect.NOTHING and not link_columns.issuperset(key.columns)
+        ]
+
     def _enforced_keys(self, table: sa.Table, mapper: Mapper[Any]) -> list[sa.ForeignKeyConstraint]:
         connection = connection_for(self.session, mapper)
         return _restricting(self.catalog.references(connection, table, mapper))

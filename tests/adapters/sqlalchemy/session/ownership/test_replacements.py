@@ -1,0 +1,96 @@
+"""An edit form replaces children under their ids, and reorders the values of a unique key."""
+
+import itertools
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd import IUnitOfWork
+from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
+from tests.adapters.sqlalchemy.session.ownership.shop import (
+    Line,
+    Option,
+    Order,
+    Tag,
+    invoices,
+    line_tags,
+    reviews,
+    scans,
+)
+
+
+def replace_lines(skus, work: IUnitOfWork):
+    """Give the order "b" the lines "1", "2" and so on."""
+    tag = work.session.get(Tag, 1)
+    work.get(Order, "b").lines = [
+        Line(id=str(number), sku=sku, options=[Option(name=sku)], tags=[tag])
+        for number, sku in enumerate(skus, start=1)
+    ]
+
+
+def stored(shop, line_id, column):
+    return [value for key, value in shop.select(line_id, column) if key.isdigit()]
+
+
+@pytest.fixture
+def deleted_lines():
+    deleted = []
+
+    def record(_mapper, _connection, line):
+        deleted.append(line.id)
+
+    sa.event.listen(Line, "after_delete", record)
+    yield deleted
+    sa.event.remove(Line, "after_delete", record)
+
+
+def test_replacements_can_take_their_unique_values_in_any_order(any_shop, caplog):
+    for skus in itertools.permutations("wxyz", 3):
+        any_shop.app.execute(replace_lines, "xyz")
+
+        any_shop.app.execute(replace_lines, skus)
+
+        assert stored(any_shop, Line.id, Line.sku) == list(skus)
+        assert stored(any_shop, Option.line_id, Option.name) == list(skus)
+        assert stored(any_shop, line_tags.c.line_id, line_tags.c.tag_id) == [1, 1, 1]
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(("before", "after"), [("xy", "wx"), ("xX", "xX")])
+def test_no_row_is_deleted_if_updates_are_enough(shop, deleted_lines, before, after):
+    shop.app.execute(replace_lines, before)
+    deleted_lines.clear()
+
+    shop.app.execute(replace_lines, after)
+
+    assert stored(shop, Line.id, Line.sku) == list(after)
+    assert deleted_lines == []
+
+
+@pytest.mark.parametrize("table", [scans, reviews, invoices], ids=str)
+def test_an_exchange_does_not_lose_a_row_that_refers_to_a_child(any_shop, table):
+    any_shop.app.execute(replace_lines, "xy")
+    with any_shop.engine.begin() as connection:
+        connection.execute(table.insert(), [{"id": 8, "line_id": "1"}, {"id": 9, "line_id": "2"}])
+
+    with pytest.raises(RefusedByDatabaseError):
+        any_shop.app.execute(replace_lines, "yx")
+
+    assert stored(any_shop, table.c.line_id, table.c.id) == [8, 9]
+
+
+def test_an_exchange_does_not_lose_a_row_that_the_models_do_not_declare(shop):
+    line_id = sa.Column("line_id", sa.ForeignKey(Line.id, ondelete="CASCADE"))
+    stamps = sa.Table("stamps", sa.MetaData(), line_id)
+    shop.app.execute(replace_lines, "xy")
+    with shop.engine.begin() as connection:
+        stamps.create(connection)
+        connection.execute(stamps.insert(), [{"line_id": "1"}, {"line_id": "2"}])
+
+    try:
+        with pytest.raises(RefusedByDatabaseError):
+            shop.app.execute(replace_lines, "yx")
+
+        assert shop.select(line_id) == [("1",), ("2",)]
+    finally:
+        stamps.drop(shop.engine)
