@@ -33,6 +33,7 @@ def test_released_names_and_signatures_still_work(release):
         "0.5.0": 25,
         "0.6.0": 25,
         "0.7.0": 25,
+        "0.8.0": 5,
     }
     assert len(blocks) > minimum_blocks[release]
     assert problems == _CHANGED_BY_A_LATER_RELEASE.get(release, [])
