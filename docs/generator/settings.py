@@ -93,7 +93,8 @@ def _range(field: _Field, *, step: int | dt.timedelta, valid_steps: int) -> str:
     lowest = ">0" if is_any_positive else _literal(first * step)
     if end == _UNBOUNDED:
         return lowest if is_any_positive else f"≥{lowest}"
-    return f"{lowest} to {_literal((end - 1) * step)}"
+    highest = _literal((end - 1) * step)
+    return lowest if lowest == highest else f"{lowest} to {highest}"
 
 
 def _literal(value: object) -> str:
