@@ -8,7 +8,7 @@ flush while the old and the new child are both listed.
 import contextlib
 import copy
 import functools
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 import attrs
@@ -121,36 +121,6 @@ def reuses_row(replacement: State, replaced: State) -> bool:
     )
 
 
-def rows_updated_too_late(session: Session, reused: Mapping[State, State]) -> set[State]:
-    """Return the reused rows that would still hold a unique value when another row takes it.
-
-    A flush updates these rows in the order of ``Session.new``, and inserts only afterwards.
-    Deleting the returned ones first therefore resolves all of their conflicts.
-
-    Args:
-        session: The session.
-        reused: Each new object that takes over a row, with the deleted object of that row.
-    """
-    late: set[State] = set()
-    taken: set[UniqueValue] = set()
-    for replacement in map(instance_state, session.new):
-        replaced = reused.get(replacement)
-        if replaced is None:
-            continue
-        old_values = set(unique_values(replaced, stored=True))
-        new_values = set(unique_values(replacement, stored=False))
-        conflicts = (old_values - new_values) & taken
-        if any(not _may_be_deferred(key) for key, _ in conflicts):
-            late.add(replaced)
-        else:
-            taken |= new_values - old_values
-    return late
-
-
-def _may_be_deferred(key: object) -> bool:
-    return isinstance(key, sa.UniqueConstraint) and bool(key.deferrable or key.initially)
-
-
 def reset_omitted_columns(state: State) -> None:
     """Give a replacement the defaults of an INSERT, or it would keep the old row's values."""
     for prop in state.mapper.column_attrs:
@@ -178,15 +148,18 @@ def _default_of(column: Any) -> object:  # noqa: ANN401  # a Column, with any ki
     raise LookupError(column)
 
 
-def unique_values(state: State, *, stored: bool) -> Iterator[UniqueValue]:
-    """Yield an object's value for each unique key, in a form that ignores case, as MySQL does."""
+def unique_values(
+    state: State, *, stored: bool, ignores_case: bool = True
+) -> Iterator[UniqueValue]:
+    """Yield an object's value for each unique key. By default it ignores case, as MySQL does."""
     for key, names in _unique_keys(state.mapper):
         histories = [attributes.get_history(state.obj(), name, _ALWAYS_LOAD) for name in names]
         found = [history.non_added() if stored else history.non_deleted() for history in histories]
         values = [next(iter(candidates), None) for candidates in found]
         if all(value is not None for value in values):
             text = repr(values)
-            yield key, text if isinstance(key, sa.PrimaryKeyConstraint) else text.casefold()
+            is_exact = not ignores_case or isinstance(key, sa.PrimaryKeyConstraint)
+            yield key, text if is_exact else text.casefold()
 
 
 @functools.lru_cache(maxsize=1000)

@@ -72,6 +72,11 @@ class Catalog:
                 references[key] = self._cached(_effect_in_database, connection, key)
         return references
 
+    def cascades(self, connection: sa.Connection, key: sa.ForeignKeyConstraint) -> bool:
+        """Return whether the database itself deletes or changes rows through a foreign key."""
+        effect = self._cached(_effect_in_database, connection, key)
+        return effect in (Effect.DELETES, Effect.CLEARS_KEY)
+
     def can_search(self, connection: sa.Connection, key: sa.ForeignKeyConstraint) -> bool:
         """Return whether this user can read the columns of a foreign key."""
         exists = self._cached(_exists, connection, key.table)

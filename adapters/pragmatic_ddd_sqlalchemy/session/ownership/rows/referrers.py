@@ -55,7 +55,7 @@ class Referrers:
         return self._find({root: [root] for root in roots}, _keys_of_aggregates)
 
     def deletable_without_loss(self, states: Iterable[State]) -> set[State]:
-        """Return the objects whose deletion certainly affects no data outside their cascade."""
+        """Return the objects whose deletion loses no undeclared column and no referring row."""
         deletions = {state: with_cascade(state) for state in states}
         mappers = {part.mapper for parts in deletions.values() for part in parts}
         if not all(map(self._is_fully_visible, mappers)):
@@ -72,19 +72,18 @@ class Referrers:
         return True
 
     def _affected_keys(self, table: sa.Table, mapper: Mapper[Any]) -> list[sa.ForeignKeyConstraint]:
-        references = self.catalog.references(connection_for(self.session, mapper), table, mapper)
-        # The session deletes an object's many-to-many links even if its row is reused.
-        link_columns = {
-            column
-            for relationship in mapper.relationships
-            if relationship.secondary is not None and not relationship.passive_deletes
-            for _, column in relationship.synchronize_pairs
-        }
-        return [
-            key
-            for key, effect in references.items()
-            if effect is not Effect.NOTHING and not link_columns.issuperset(key.columns)
-        ]
+        connection = connection_for(self.session, mapper)
+        affected = []
+        for key, expected in self.catalog.references(connection, table, mapper).items():
+            # The session deletes the many-to-many links that it has loaded even if the row is
+            # reused. Only a cascade in the database can delete others.
+            if expected is Effect.DELETES:
+                is_affected = self.catalog.cascades(connection, key)
+            else:
+                is_affected = expected is not Effect.NOTHING
+            if is_affected:
+                affected.append(key)
+        return affected
 
     def _enforced_keys(self, table: sa.Table, mapper: Mapper[Any]) -> list[sa.ForeignKeyConstraint]:
         connection = connection_for(self.session, mapper)
