@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.sqlalchemy.session.ownership.library import Book, Library
-from tests.adapters.sqlalchemy.session.ownership.shop import Base, Noted, Shop
+from tests.adapters.sqlalchemy.session.ownership.shop import Base, Line, Noted, Shop
 from tests.support.databases import EVERY_DATABASE, own_database
 
 
@@ -78,12 +78,21 @@ def library(request, tmp_path):
 
 @pytest.fixture
 def deleted_books():
-    """The ids of the books for which a delete listener has run."""
+    yield from _deleted_ids(Book)
+
+
+@pytest.fixture
+def deleted_lines():
+    yield from _deleted_ids(Line)
+
+
+def _deleted_ids(cls):
+    """Yield a list that collects the ids for which a delete listener has run."""
     deleted = []
 
-    def record(_mapper, _connection, book):
-        deleted.append(book.id)
+    def record(_mapper, _connection, instance):
+        deleted.append(instance.id)
 
-    sa.event.listen(Book, "after_delete", record)
+    sa.event.listen(cls, "after_delete", record)
     yield deleted
-    sa.event.remove(Book, "after_delete", record)
+    sa.event.remove(cls, "after_delete", record)

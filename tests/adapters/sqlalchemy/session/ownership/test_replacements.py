@@ -34,18 +34,6 @@ def stored(shop, line_id, column):
     return [value for key, value in shop.select(line_id, column) if key.isdigit()]
 
 
-@pytest.fixture
-def deleted_lines():
-    deleted = []
-
-    def record(_mapper, _connection, line):
-        deleted.append(line.id)
-
-    sa.event.listen(Line, "after_delete", record)
-    yield deleted
-    sa.event.remove(Line, "after_delete", record)
-
-
 def test_replacements_can_take_their_unique_values_in_any_order(any_shop, caplog):
     for skus in itertools.permutations("wxyz", 3):
         any_shop.app.execute(replace_lines, "xyz")
