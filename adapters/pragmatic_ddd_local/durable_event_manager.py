@@ -8,6 +8,7 @@ import attrs
 from pragmatic_ddd.application.events import Lifecycle, SubscriberRegistry
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.events.wire_format import direct_message
+from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
@@ -53,7 +54,7 @@ class DurableEventManager(EventManagerBase):
         message = direct_message(event, self.serializer)
         addressee = Addressee(subscriber=subscriber, only_this=only_this)
         self._store([ReceivedEvent(message=message, addressee=addressee)])
-        self.metrics.published(event.event_type, PublishPath.DIRECT)
+        record_metric(self.metrics.published, event.event_type, PublishPath.DIRECT)
         return _RECEIPT
 
     def publish_all(self, events: Sequence[DomainEvent]) -> list[Receipt]:

@@ -10,7 +10,7 @@ from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, Lifecycle, SubscriberRegistry
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
-from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
@@ -76,9 +76,11 @@ class InMemoryEventManager(EventManagerBase):
         try:
             receipt = self._publish(event, subscriber=subscriber, only_this=only_this, final=True)
         except EventPublishError:
-            self.metrics.publish_failed(event.event_type, PublishPath.DIRECT, counted=False)
+            record_metric(
+                self.metrics.publish_failed, event.event_type, PublishPath.DIRECT, counted=False
+            )
             raise
-        self.metrics.published(event.event_type, PublishPath.DIRECT)
+        record_metric(self.metrics.published, event.event_type, PublishPath.DIRECT)
         return receipt
 
     def publish_all(self, events: Sequence[DomainEvent]) -> list[Receipt]:

@@ -22,7 +22,7 @@ from pragmatic_ddd.application.events import (
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery, event_fields
-from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
 from pragmatic_ddd.application.process import call_at_exit
@@ -166,7 +166,12 @@ class _PooledCalls:
             # The shutdown skips every backoff, so it cannot wait for the end of an outage.
             is_outage = isinstance(error, InboxUnavailableError) and not self.scheduler.skips_delays
             is_last = repeats >= self.config.retries and not is_outage
-            self.dispatcher.metrics.consume_failed(event.event_type, subscriber.code, final=is_last)
+            record_metric(
+                self.dispatcher.metrics.consume_failed,
+                event.event_type,
+                subscriber.code,
+                final=is_last,
+            )
             if is_outage:
                 if not outages or is_permanent_failure(error):
                     what = "waits for the inbox's database, and uses no retries"
@@ -286,7 +291,7 @@ class ThreadPoolEventManager(EventManagerBase):
         self._check_running(event.event_id)
         event = snapshot_of(event)
         course = self._dispatcher.begin(event, subscriber=subscriber, only_this=only_this)
-        self.metrics.published(event.event_type, PublishPath.DIRECT)
+        record_metric(self.metrics.published, event.event_type, PublishPath.DIRECT)
         return Receipt(
             f"{TOPIC}: handed to {self._calls.schedule_ready(course, event)} subscribers"
         )
@@ -308,7 +313,9 @@ class ThreadPoolEventManager(EventManagerBase):
             self._calls.call(root, event) for root in roots if root.delivery is Delivery.IMMEDIATE
         ]
         for failed in (one for one in outcomes if one.error is not None):
-            self.metrics.consume_failed(event.event_type, failed.subscriber.code, final=False)
+            record_metric(
+                self.metrics.consume_failed, event.event_type, failed.subscriber.code, final=False
+            )
         confirm(message.message_id, outcomes)
         for outcome in outcomes:
             course.record(outcome)

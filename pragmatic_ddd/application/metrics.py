@@ -1,8 +1,9 @@
-"""A no-op metrics implementation, and calls to the optional methods of ``IEventMetrics``."""
+"""A no-op metrics implementation, and calls to ``IEventMetrics`` that never raise."""
 
 import datetime as dt
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import ParamSpec
 
 import attrs
 
@@ -12,6 +13,8 @@ from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, TimerKind
 
 _logger = logging.getLogger(__name__)
+
+_P = ParamSpec("_P")
 
 
 @attrs.frozen
@@ -35,6 +38,14 @@ class NoMetrics:
     def relay_failed(self) -> None: ...
 
     def backlog(self, backlog: Backlog) -> None: ...
+
+
+def record_metric(method: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> None:
+    """Call a method of ``IEventMetrics``, and log its error instead of raising it."""
+    try:
+        method(*args, **kwargs)
+    except Exception:  # a broken metric must not change what happens to an event
+        _logger.exception("failed to record metrics")
 
 
 def report_confirmed(

@@ -29,7 +29,7 @@ from pragmatic_ddd.application.durable.throttle import Throttle
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.inbox.watermark import new_message_id
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
-from pragmatic_ddd.application.metrics import report_timeout
+from pragmatic_ddd.application.metrics import record_metric, report_timeout
 from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.domain.callables import is_true
 from pragmatic_ddd.domain.events import DomainEvent
@@ -153,7 +153,7 @@ class HandlerCaller:
         self.handler.call(wanted, deliveries)
         if self.handler.marks_deliveries or call.interruption is None:
             for event in wanted:
-                self.metrics.consumed(event.event_type, self.subscriber.name)
+                record_metric(self.metrics.consumed, event.event_type, self.subscriber.name)
         return Committed() if self.handler.marks_deliveries else Returned()
 
     def _after_return(

@@ -62,7 +62,7 @@ from pragmatic_ddd.application.events.handler_errors import release_frames
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.application.message_context import DeliveryState
-from pragmatic_ddd.application.metrics import report_throttling
+from pragmatic_ddd.application.metrics import record_metric, report_throttling
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import (
@@ -504,7 +504,7 @@ class _Attempt:
         if not is_postponement(failure.error):
             event_type = failure.item.delivery.message.event_type
             is_dead = failure.result.status is DeliveryStatus.FAILED
-            self.processor.metrics.consume_failed(event_type, name, final=is_dead)
+            record_metric(self.processor.metrics.consume_failed, event_type, name, final=is_dead)
             call_log.log_failure(name, self.handler, failure, self.processor.tracebacks)
         elif failure.seconds is not None:
             delay = failure.result.retry_in.total_seconds()

@@ -39,7 +39,7 @@ from pragmatic_ddd.application.events.wire_format import (
     direct_message,
     is_source,
 )
-from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
@@ -197,9 +197,11 @@ class BrokerPublisher(ABC):
         try:
             yield
         except EventPublishError:
-            self.metrics.publish_failed(message.event_type, PublishPath.DIRECT, counted=False)
+            record_metric(
+                self.metrics.publish_failed, message.event_type, PublishPath.DIRECT, counted=False
+            )
             raise
-        self.metrics.published(message.event_type, PublishPath.DIRECT)
+        record_metric(self.metrics.published, message.event_type, PublishPath.DIRECT)
 
     def _publish(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
         if self._is_of_another_process():

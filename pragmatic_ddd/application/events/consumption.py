@@ -28,7 +28,7 @@ from pragmatic_ddd.application.events.wire_format import (
     ReceivedEvent,
 )
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
-from pragmatic_ddd.application.metrics import report_unrecognized
+from pragmatic_ddd.application.metrics import record_metric, report_unrecognized
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
     EventDeserializationError,
@@ -313,7 +313,7 @@ class EventConsumption:
         else:
             codes = [code for code in self.registry.of(name or "") if code not in done]
         for code in codes or [_UNKNOWN]:
-            self.metrics.consume_failed(name or _UNKNOWN, code, final=final)
+            record_metric(self.metrics.consume_failed, name or _UNKNOWN, code, final=final)
 
     def _log_ignored(self, event_type: str, where: str) -> None:
         """Log once per event type that it is ignored.

@@ -21,7 +21,7 @@ import attrs
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
-from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.domain.callables import is_true
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
@@ -195,7 +195,9 @@ class Dispatcher:
         outcome = self.run(subscriber, event)
         if outcome.error is not None:
             is_last = final or (is_useless is not None and is_useless(outcome.error))
-            self.metrics.consume_failed(event.event_type, subscriber.code, final=is_last)
+            record_metric(
+                self.metrics.consume_failed, event.event_type, subscriber.code, final=is_last
+            )
         return outcome
 
     def run(self, subscriber: Subscriber, event: DomainEvent) -> SubscriberOutcome:
@@ -209,7 +211,7 @@ class Dispatcher:
             reject_unfinished(handler(event))
         except Exception as error:  # noqa: BLE001  # returned in the outcome
             return SubscriberOutcome(subscriber, Outcome.FAILED, error)
-        self.metrics.consumed(event.event_type, subscriber.code)
+        record_metric(self.metrics.consumed, event.event_type, subscriber.code)
         return SubscriberOutcome(subscriber, Outcome.SUCCEEDED)
 
     def run_in_worker(self, subscriber: Subscriber, event: DomainEvent) -> SubscriberOutcome:

@@ -8,6 +8,7 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.arguments import of_type
+from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd.application.permanent_failures import needs_reminder
 from pragmatic_ddd.errors import PragmaticError
@@ -94,7 +95,4 @@ class RelayErrors:
                 error,
                 exc_info=error if not known else None,
             )
-        try:
-            self.metrics.relay_failed()
-        except Exception:  # must not stop the thread
-            _logger.exception("failed to record metrics")
+        record_metric(self.metrics.relay_failed)

@@ -10,7 +10,7 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
@@ -104,10 +104,7 @@ class ConfirmationLoop:
                 error,
                 exc_info=None if isinstance(error, PragmaticError) else error,
             )
-        try:
-            self.metrics.relay_failed()
-        except Exception:  # must not stop the thread
-            _logger.exception("failed to record metrics")
+        record_metric(self.metrics.relay_failed)
         # Not the error's text, which can contain a URL.
         self._problem = f"the last round failed with {type(error).__name__}"
         backoff = Backoff(base=self.interval, cap=_MAX_BACKOFF)

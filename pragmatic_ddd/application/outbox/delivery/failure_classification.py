@@ -26,6 +26,7 @@ from collections.abc import Callable
 import attrs
 
 from pragmatic_ddd.application.log_fields import message_fields
+from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.application.periodic import Reminder
@@ -293,7 +294,7 @@ class ResultClassifier:
             outcome.dead.append(failed)
         else:
             outcome.failed.append(failed)
-        self.metrics.publish_failed(message.event_type, self.path, counted=counted)
+        record_metric(self.metrics.publish_failed, message.event_type, self.path, counted=counted)
         return counted
 
     def _log_failure(

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from pragmatic_ddd.application.log_fields import message_fields
-from pragmatic_ddd.application.metrics import report_confirmed
+from pragmatic_ddd.application.metrics import record_metric, report_confirmed
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, FailedTry
@@ -20,7 +20,7 @@ _logger = logging.getLogger(__name__)
 def report_sent(metrics: IEventMetrics, recorded: Sequence[Delivered], path: PublishPath) -> None:
     """Count messages whose rows have been marked as sent."""
     for delivered in recorded:
-        metrics.published(delivered.claimed.message.event_type, path)
+        record_metric(metrics.published, delivered.claimed.message.event_type, path)
     report_confirmed(metrics, recorded, path)
 
 
@@ -138,7 +138,7 @@ class BatchResults:
         lost = len(outcomes) - accepted
         if lost > 0:
             self.lost += lost
-            metrics.lease_lost(path, lost)
+            record_metric(metrics.lease_lost, path, lost)
             _logger.warning(
                 "%d of %d results were rejected because their lease had expired (%s)",
                 lost,
@@ -148,7 +148,7 @@ class BatchResults:
 
     def _report_dead_letter(self, failed: FailedTry, metrics: IEventMetrics) -> None:
         message = failed.claimed.message
-        metrics.dead_lettered(message.event_type)
+        record_metric(metrics.dead_lettered, message.event_type)
         _logger.error(
             "message %s (%s) of %s %s is FAILED after %d attempt(s) and blocks its aggregate "
             "until you replay or skip it: %s",

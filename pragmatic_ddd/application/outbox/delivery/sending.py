@@ -214,7 +214,7 @@ class LaneDelivery:
                 tried += 1
                 if not is_sent:
                     break
-        except Exception as error:  # e.g. from the metrics; keep the confirmations so far
+        except Exception as error:  # keep the confirmations so far
             _logger.exception(
                 "outbox %s failed; releasing the aggregate's remaining messages",
                 self.classifier.path,
@@ -390,7 +390,7 @@ class PipelinedDelivery:
         return remaining
 
     def _classify(self, claimed: ClaimedMessage, response: object, outcome: BatchResults) -> bool:
-        """Classify one response, without letting a metrics error discard the other receipts."""
+        """Classify one response, without letting an error in that discard the other receipts."""
         try:
             return self.classifier.classify(claimed, response, outcome)
         except Exception as error:

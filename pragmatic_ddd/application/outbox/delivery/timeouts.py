@@ -18,6 +18,7 @@ from typing import TypeVar, cast
 
 import attrs
 
+from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.store_internals import INTERNALS
 from pragmatic_ddd.application.process import reset_in_child
@@ -187,5 +188,5 @@ class _LimitedStore:
             call.timeout.total_seconds(),
             "reconnecting" if is_interrupted else "the call cannot be interrupted, still waiting",
         )
-        self._metrics.relay_failed()
+        record_metric(self._metrics.relay_failed)
         return call.timeout.total_seconds()

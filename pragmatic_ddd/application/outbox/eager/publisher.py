@@ -29,7 +29,7 @@ from typing import Self
 import attrs
 
 from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type, offers
-from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.config import (
     EagerPoolConfig,
@@ -306,12 +306,8 @@ class EagerOutboxPublisher:
         self._leave_to_relay(len(stored))
 
     def _leave_to_relay(self, count: int) -> None:
-        try:
-            self.metrics.left_to_relay(count)
-        except Exception:  # the relay polls, so nothing is lost
-            _logger.exception("eager publisher could not wake the relay")
-        else:
-            self._wake_relay()
+        record_metric(self.metrics.left_to_relay, count)
+        self._wake_relay()
 
     def _wake_relay(self) -> None:
         try:
@@ -469,10 +465,7 @@ class EagerWorker:
             tried = [claim.claimed for claim in offered if claim.may_be_marked]
             self.queue.finish(lane, outcome, in_doubt=() if outcome.is_confirmed else tried)
             return
-        try:
-            report_sent(self.delivery.classifier.metrics, outcome.sent, PublishPath.EAGER)
-        except Exception:  # must not stop the thread
-            _logger.exception("failed to record metrics")
+        report_sent(self.delivery.classifier.metrics, outcome.sent, PublishPath.EAGER)
         self.queue.finish_marked(lane, outcome)
         if self.queue.take_unblocked():
             self.wake_relay()
@@ -652,10 +645,7 @@ class Coordinator:
             self.leave_to_relay(len(abandoned))
 
     def _report(self, error: BaseException, errors: int) -> None:
-        try:
-            self.metrics.relay_failed()
-        except Exception:  # must not stop the thread
-            _logger.exception("failed to record metrics")
+        record_metric(self.metrics.relay_failed)
         known = isinstance(error, PragmaticError)
         if not needs_reminder(error, self._reminder) and known and errors > 1:
             _logger.debug("eager publisher failed %d times in a row: %s", errors, error)

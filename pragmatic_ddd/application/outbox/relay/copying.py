@@ -12,7 +12,7 @@ from typing import Protocol
 
 import attrs
 
-from pragmatic_ddd.application.metrics import report_confirmed, wants_confirmed
+from pragmatic_ddd.application.metrics import record_metric, report_confirmed, wants_confirmed
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.errors import OutboxStoreError
@@ -82,7 +82,7 @@ class CopyRounds:
         if copied is None:
             return None
         for event_type in copied.event_types:
-            self.metrics.published(event_type, PublishPath.RELAY)
+            record_metric(self.metrics.published, event_type, PublishPath.RELAY)
         report_confirmed(self.metrics, copied.sent, PublishPath.RELAY)
         # Another kind of event at the end of the line may have an idle subscriber.
         if copied.last_in_line not in copied.event_types or copied.due_for > _MAX_PACED_AGE:

@@ -10,6 +10,7 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.deferral import Deferral, deferrable
+from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.periodic import Job, Reminder
 from pragmatic_ddd.application.permanent_failures import needs_reminder
@@ -136,8 +137,5 @@ class OutboxMaintenance:
             _logger.debug("%s failed %d times in a row: %s", job, errors, error)
         else:
             _logger.error("%s failed and will be retried: %s", job, error, exc_info=not known)
-        try:
-            self.metrics.relay_failed()
-        except Exception:  # must not stop the thread
-            _logger.exception("failed to record metrics")
+        record_metric(self.metrics.relay_failed)
         return _ERROR_BACKOFF.delay(errors)

@@ -376,13 +376,13 @@ def test_concurrency_does_not_exceed_the_publishers_limit(
     assert len(results[0].sent) == 5
 
 
-def test_metrics_that_break_their_contract_lose_no_message(
+def test_an_error_in_classifying_a_failure_loses_no_message(
     delivery: LaneDelivery, publisher: ScriptedPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def broken(self: CountingMetrics, event_type: str, path: object, *, counted: bool) -> None:
+    def broken(*_: object, **__: object) -> None:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(CountingMetrics, "publish_failed", broken)
+    monkeypatch.setattr(ResultClassifier, "_log_failure", broken)
     publisher.on("m2", fails())
 
     outcome = deliver_all(

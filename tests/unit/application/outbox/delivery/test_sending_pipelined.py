@@ -212,17 +212,19 @@ def test_expired_row_at_max_attempts_is_dead_lettered(
     assert rows(outcome) == ([4, 5], [], [1], [2, 3])
 
 
-def test_metrics_that_fail_lose_nothing(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher, caplog: pytest.LogCaptureFixture
+def test_an_error_in_classifying_a_failure_loses_nothing(
+    delivery: PipelinedDelivery,
+    publisher: PipelinedPublisher,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    class Broken(CountingMetrics):
-        def publish_failed(self, *_: object, **__: object) -> None:
-            raise RuntimeError("no such label")
+    def broken(*_: object, **__: object) -> None:
+        raise ZeroDivisionError
 
-    broken = attrs.evolve(delivery, classifier=attrs.evolve(delivery.classifier, metrics=Broken()))
+    monkeypatch.setattr(type(delivery.classifier), "_log_failure", broken)
     publisher.answers[id_of(1)] = EventPublishError(id_of(1), "topic", "not now")
 
-    outcome = deliver_all(broken, two_aggregates(), stopped=never)
+    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([4, 5], [1], [], [2, 3])
     assert [record.levelno for record in caplog.records].count(logging.ERROR) == 1
