@@ -3,11 +3,17 @@
 Behind a MySQL proxy, releases up to 0.4.0 could delete a queue that still had deliveries. A later
 event creates the queue again and starts its sequence at 0. An orphan is therefore outside the range
 of its queue, if it has one, or shares its position with a newer delivery.
+
+Orphans are rare, so a check reads two samples of each backlog, and the rest only if they contain
+one. The first is the oldest page: an orphan is never handled, so it normally ends up there. Dead
+letters and the deliveries that they block can fill that page, so the second sample moves through
+the rest of the backlog from one check to the next.
 """
 
 import datetime as dt
 import functools
 import logging
+import random
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -35,6 +41,7 @@ _UNFINISHED = [
     DeliveryStatus.FAILED.value,
 ]
 _PAGE_SIZE = 5000
+_MOVING_SAMPLE_SIZE = 2500
 _STEP_SECONDS = 0.5
 _CLAIMED_WAIT = dt.timedelta(seconds=1)
 # During a rolling deploy, a process of an older release can leave more orphans.
@@ -49,6 +56,11 @@ class Orphan(DeliveryReference):
     aggregate_id: str
     event_type: str
     seq: int
+
+
+class _Backlog(NamedTuple):
+    status: str
+    subscriber: str
 
 
 class _Requeued(NamedTuple):
@@ -68,7 +80,7 @@ def count_orphans(
     count = 0
     for status in _UNFINISHED:
         page = of_subscriber & (delivery.status == status)
-        if (page_end := _page_end(connection, tables, page)) is not None:
+        if (page_end := _page_end(connection, tables, page, _PAGE_SIZE)) is not None:
             page &= delivery.status_at <= page_end
         query = sa.select(sa.func.count()).where(page, _is_orphan(tables))
         count += connection.execute(_using(STATUS_INDEX, tables, query)).scalar_one()
@@ -89,6 +101,7 @@ class OrphanRepair:
         self._lock = deliveries.select(DeliveryId, by="id", skip_locked=True)
         self._move = deliveries.update("seq")
         self._unfinished_work: Iterator[dt.timedelta | None] | None = None
+        self._sampled_until: dict[_Backlog, dt.datetime | None] = {}
 
     def step(self, wake: Wake) -> dt.timedelta:
         """Work for a short time, and return the delay until the next step.
@@ -119,26 +132,67 @@ class OrphanRepair:
             claimed = [orphan for orphan in claimed if not self._requeue(orphan, wake)]
 
     def _pages(self) -> Iterator[Sequence[Orphan]]:
-        """Yield the orphans in each part of the backlog, so that no statement takes long."""
-        delivery = self._tables.deliveries.c
-        of_group = delivery.consumer_group == self._group
-        backlogs = sa.select(delivery.status, delivery.subscriber).distinct()
-        backlogs = backlogs.where(delivery.status.in_(_UNFINISHED), of_group)
-        backlogs = _using(STATUS_INDEX, self._tables, backlogs)
-        read = self._transactions.read
-        for status, subscriber in read(lambda connection: connection.execute(backlogs).all()):
-            backlog = of_group & (delivery.status == status) & (delivery.subscriber == subscriber)
-            remaining = backlog
-            while end := read(functools.partial(_page_end, tables=self._tables, rows=remaining)):
-                yield self._read_orphans(remaining & (delivery.status_at <= end))
-                remaining = backlog & (delivery.status_at > end)
-            yield self._read_orphans(remaining)
+        """Yield the orphans page by page, so that no statement takes long."""
+        for backlog in self._backlogs():
+            orphans, page_end = self._read_page(backlog, None, _PAGE_SIZE)
+            yield orphans
+            if page_end is None or not (orphans or self._sample_has_orphans(backlog, page_end)):
+                continue
+            while page_end is not None:
+                orphans, page_end = self._read_page(backlog, page_end, _PAGE_SIZE)
+                yield orphans
 
-    def _read_orphans(self, condition: sa.ColumnElement[bool]) -> list[Orphan]:
-        condition &= _is_orphan(self._tables)
-        return self._transactions.read(
-            lambda connection: self._deliveries(connection, condition, STATUS_INDEX)
+    def _backlogs(self) -> Iterator[_Backlog]:
+        """Skip from one subscriber to the next in the index. DISTINCT would read every row."""
+        delivery = self._tables.deliveries.c
+        for status in _UNFINISHED:
+            names = sa.select(delivery.subscriber).order_by(delivery.subscriber).limit(1)
+            names = names.where(delivery.status == status, delivery.consumer_group == self._group)
+            subscriber = self._scalar(names)
+            while subscriber is not None:
+                yield _Backlog(status, subscriber)
+                subscriber = self._scalar(names.where(delivery.subscriber > subscriber))
+
+    def _sample_has_orphans(self, backlog: _Backlog, oldest_page_end: dt.datetime) -> bool:
+        """Check the rows after the previous sample, and start again after the newest."""
+        if backlog in self._sampled_until:
+            start = max(self._sampled_until[backlog] or oldest_page_end, oldest_page_end)
+        else:
+            # With a fixed start, workers that are often restarted would never reach the end.
+            status_at = self._tables.deliveries.c.status_at
+            times = sa.select(status_at).where(self._rows_of(backlog))
+            newest = self._scalar(times.order_by(status_at.desc()).limit(1)) or oldest_page_end
+            start = oldest_page_end + (newest - oldest_page_end) * random.random()  # noqa: S311  # not a secret
+        orphans, self._sampled_until[backlog] = self._read_page(backlog, start, _MOVING_SAMPLE_SIZE)
+        return bool(orphans)
+
+    def _read_page(
+        self, backlog: _Backlog, after: dt.datetime | None, size: int
+    ) -> tuple[list[Orphan], dt.datetime | None]:
+        """Return the orphans of a page and its end, which is ``None`` for the last page."""
+        status_at = self._tables.deliveries.c.status_at
+        remaining = self._rows_of(backlog)
+        if after is not None:
+            remaining &= status_at > after
+
+        def read(connection: sa.Connection) -> tuple[list[Orphan], dt.datetime | None]:
+            end = _page_end(connection, self._tables, remaining, size)
+            page = remaining if end is None else remaining & (status_at <= end)
+            return self._deliveries(connection, page & _is_orphan(self._tables), STATUS_INDEX), end
+
+        return self._transactions.read(read)
+
+    def _rows_of(self, backlog: _Backlog) -> sa.ColumnElement[bool]:
+        delivery = self._tables.deliveries.c
+        return sa.and_(
+            delivery.status == backlog.status,
+            delivery.consumer_group == self._group,
+            delivery.subscriber == backlog.subscriber,
         )
+
+    def _scalar(self, query: "sa.Select[*tuple[Any, ...]]") -> Any:  # noqa: ANN401  # a column's value
+        by_status = _using(STATUS_INDEX, self._tables, query)
+        return self._transactions.read(lambda connection: connection.scalar(by_status))
 
     def _orphans_of(self, connection: sa.Connection, queue_key: str) -> list[Orphan]:
         """Include the earlier deliveries that a new queue happens to cover, to keep their order."""
@@ -207,11 +261,11 @@ class OrphanRepair:
 
 
 def _page_end(
-    connection: sa.Connection, tables: DurableTables, rows: sa.ColumnElement[bool]
+    connection: sa.Connection, tables: DurableTables, rows: sa.ColumnElement[bool], size: int
 ) -> dt.datetime | None:
     """Return the last ``status_at`` of the first page, or ``None`` if the rows fit in one."""
     status_at = tables.deliveries.c.status_at
-    query = sa.select(status_at).where(rows).order_by(status_at).offset(_PAGE_SIZE).limit(1)
+    query = sa.select(status_at).where(rows).order_by(status_at).offset(size).limit(1)
     page_end: dt.datetime | None = connection.scalar(_using(STATUS_INDEX, tables, query))
     return page_end
 

@@ -189,3 +189,61 @@ def test_the_scan_covers_every_page_and_changes_no_other_queue(
 
     assert rows(database, intact) == before
     assert sorted(labels(claim(store)).split()) == ["a1", "b1", "c1", "d1", "e1", "f1", "z1", "z2"]
+
+
+@pytest.fixture
+def long_backlog(store, monkeypatch):
+    """Store ten deliveries at different times. A page and a sample each hold two of them."""
+    monkeypatch.setattr(orphans, "_PAGE_SIZE", 1)
+    monkeypatch.setattr(orphans, "_MOVING_SAMPLE_SIZE", 1)
+    for aggregate in "abcdefghij":
+        store.store(events(f"{aggregate}1"))
+
+
+def make_orphans(database, aggregates):
+    delivery = TABLES.deliveries.c
+    start = dt.datetime.now(dt.UTC) - HOUR
+    for position, aggregate in enumerate("abcdefghij"):
+        stored_at = start + dt.timedelta(seconds=position)
+        change(database, TABLES.deliveries, delivery.aggregate_id == aggregate, status_at=stored_at)
+    keys = sa.select(delivery.queue_key).where(delivery.aggregate_id.in_(list(aggregates)))
+    with database.begin() as connection:
+        connection.execute(sa.delete(TABLES.queues).where(TABLES.queues.c.queue_key.in_(keys)))
+
+
+def queue_count(database):
+    return len(rows(database, "SELECT queue_key FROM durable_queue"))
+
+
+@pytest.mark.usefixtures("long_backlog")
+@pytest.mark.parametrize("aggregate", ["c", "j"])
+def test_later_checks_reach_an_orphan_behind_deliveries_that_stay(
+    repair, database, monkeypatch, aggregate
+):
+    monkeypatch.setattr(orphans.random, "random", lambda: 0.3)  # the first sample is e and f
+    make_orphans(database, aggregate)
+
+    run_to_the_end(repair)
+    assert queue_count(database) == 9
+    for _ in range(4):
+        run_to_the_end(repair)
+
+    assert queue_count(database) == 10
+
+
+@pytest.mark.usefixtures("long_backlog")
+def test_workers_that_check_only_once_reach_it_too(transactions, database):
+    make_orphans(database, "j")
+
+    eventually(lambda: run_to_the_end(OrphanRepair(transactions, TABLES, "shop")))
+
+    assert queue_count(database) == 10
+
+
+@pytest.mark.usefixtures("long_backlog")
+def test_one_orphan_in_a_sample_leads_to_all_others(repair, database):
+    make_orphans(database, "adj")
+
+    run_to_the_end(repair)
+
+    assert queue_count(database) == 10
