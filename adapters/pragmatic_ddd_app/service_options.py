@@ -46,6 +46,7 @@ class ServiceOptions(TypedDict, total=False):
     event_manager: IEventManager | Callable[[IEventSerializer], IEventManager] | None
     store: SqlAlchemyOutboxStore | None
     archive: bool
+    aggregate_index: bool
     metrics: IEventMetrics | None
     headers: HeaderSource
     detect_gaps: Sequence[type[AggregateRoot]]

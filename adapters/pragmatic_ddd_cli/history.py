@@ -47,7 +47,8 @@ def show(
 ) -> None:
     """Show an aggregate's events, their deliveries and its timers.
 
-    It includes the archive, and scans the outbox. --json adds the payloads.
+    It includes the archive. Without an index on `aggregate_id`, it scans the outbox. --json adds
+    the payloads.
 
     For a saga, pass its name and key. For a renamed aggregate, run the command once for each name.
     For received messages without an aggregate type, pass an empty string. It exits with 1 if no
@@ -99,7 +100,8 @@ def erase(
 ) -> None:
     """Permanently remove an aggregate's payloads, headers and errors.
 
-    It scans the outbox. It does not reach brokers, logs, backups or your own tables.
+    Without an index on `aggregate_id`, it scans the outbox. It does not reach brokers, logs,
+    backups or your own tables.
 
     It takes the same arguments as `history show`. If it is interrupted, run it again. The JSON
     result has `rows` by table, `unfinished`, `not_erased`, `is_known`, `aggregate_id` and

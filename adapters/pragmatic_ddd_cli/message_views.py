@@ -14,6 +14,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     JobView,
     MessageDetail,
 )
+from pragmatic_ddd_sqlalchemy.operations.nearby_messages import PartialMessageDetail
 
 Entry = OutboxEntry | DeliveryEntry
 
@@ -65,6 +66,7 @@ def detail_json(
         "payload": message.payload.decode(),
         **delivery,
         "timeline": [entry_json(entry, views) for entry in detail.timeline],
+        **({"timeline_is_partial": True} if isinstance(detail, PartialMessageDetail) else {}),
     }
 
 

@@ -27,6 +27,11 @@ from pragmatic_ddd_sqlalchemy.operations import (
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
 from pragmatic_ddd_sqlalchemy.operations.jobs.search import parse_cursor
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
+from pragmatic_ddd_sqlalchemy.operations.nearby_messages import (
+    PARTIAL_TIMELINE,
+    PartialMessageDetail,
+    message_with_neighbors,
+)
 
 
 class Status(enum.StrEnum):
@@ -180,9 +185,11 @@ def show(
 
     It prints the outcome of a job or event for each durable subscriber, with what it waits for and
     the errors of its last attempts. The outbox row and its aggregate's timeline follow, with
-    --context messages on each side. That may scan the table, because `SENT` rows have no index by
-    aggregate. In JSON, `payload` is the stored text, and each item of `subscribers` adds
-    `traceback`.
+    --context messages on each side. In JSON, `payload` is the stored text, and each item of
+    `subscribers` adds `traceback`.
+
+    If a large outbox has no index on `aggregate_id`, the timeline has only the sent events within
+    50,000 row ids of this one. A remark says so, and the JSON result adds `timeline_is_partial`.
 
     With --subscriber, it shows that subscriber's delivery instead of the outbox row, and adds
     `traceback` and `waits_for`, the subscribers in `depends_on` that have not finished this event.
@@ -196,7 +203,7 @@ def show(
         target.mention_unreadable_tables()
         group = _group_of(target, subscriber, group)
         if subscriber is None:
-            detail = target.operations.message(message_id, context=context)
+            detail = message_with_neighbors(target.operations, message_id, context=context)
         else:
             deliveries = target.subscribers(group).named(subscriber)
             detail = deliveries.message(message_id, context=context)
@@ -207,12 +214,14 @@ def show(
         views = _views_of(detail.timeline if detail else (), target, subscriber, group)
     if as_json:
         print_json(message_views.detail_json(view, detail, views))
-        return
-    message_views.print_job(view)
-    if detail is None:
+    elif detail is None:
+        message_views.print_job(view)
         message_views.print_all_fields(view)
     else:
+        message_views.print_job(view)
         message_views.print_detail(detail, views)
+    if isinstance(detail, PartialMessageDetail):
+        print_remark(PARTIAL_TIMELINE)
 
 
 def _checked_fields(

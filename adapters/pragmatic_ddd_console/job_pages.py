@@ -9,7 +9,7 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from pragmatic_ddd.ports import OutboxEntry, OutboxStatus
+from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_console.rendering import Routes, Visit, checking_input
 from pragmatic_ddd_console.subscriber_pages import SubscriberPages
@@ -18,6 +18,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     JobOperations,
     JobPage,
     JobView,
+    MessageDetail,
     MessageFilter,
     OutboxOperations,
     Outcome,
@@ -27,6 +28,11 @@ from pragmatic_ddd_sqlalchemy.operations.jobs.by_outcome import possible_outcome
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel_report import NotCancelled
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import parse_fields
 from pragmatic_ddd_sqlalchemy.operations.jobs.views import SCHEDULED_ID_HINT
+from pragmatic_ddd_sqlalchemy.operations.nearby_messages import (
+    PARTIAL_TIMELINE,
+    PartialMessageDetail,
+    message_with_neighbors,
+)
 from pragmatic_ddd_sqlalchemy.tables import ERASED
 
 # A value may contain spaces, so a condition ends only where the next one begins.
@@ -131,7 +137,8 @@ class JobPages:
                 f"while it was scheduled. Note that {SCHEDULED_ID_HINT}."
             )
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
-        entry, timeline = self._outbox_rows(job)
+        detail = self._outbox_rows(job)
+        entry = None if detail is None else detail.entry
         message = self._delivered_message(job) if entry is None else entry.message
         # An erased delivery has no payload, which is read as null.
         has_payload = message is not None and message.payload not in (ERASED.encode(), b"null")
@@ -142,7 +149,8 @@ class JobPages:
             "message",
             job=job,
             entry=entry,
-            timeline=timeline,
+            timeline=() if detail is None else detail.timeline,
+            timeline_note=PARTIAL_TIMELINE if isinstance(detail, PartialMessageDetail) else None,
             timer=timer,
             message=message,
             result=_RESULTS.get(visit.query("result")),
@@ -150,12 +158,12 @@ class JobPages:
             can_cancel=self.subscribers.operations is not None,
         )
 
-    def _outbox_rows(self, job: JobView) -> tuple[OutboxEntry | None, tuple[OutboxEntry, ...]]:
-        """Return its row and its timeline, which may scan the table and so needs a real key."""
-        if job.key is None:
-            return self.outbox.store.find(job.message_id), ()
-        detail = self.outbox.message(job.message_id)
-        return (None, ()) if detail is None else (detail.entry, detail.timeline)
+    def _outbox_rows(self, job: JobView) -> MessageDetail | None:
+        """Return its row and its timeline, which is empty for a job without a key."""
+        if job.key is not None:
+            return message_with_neighbors(self.outbox, job.message_id)
+        entry = self.outbox.store.find(job.message_id)
+        return None if entry is None else MessageDetail(entry=entry, timeline=())
 
     def _delivered_message(self, job: JobView) -> OutboxMessage | None:
         """Return the message of a delivery that still has the payload."""

@@ -4,7 +4,8 @@ Importing this module registers it with Alembic. Once Alembic is loaded, importi
 calling ``outbox_table`` or reflecting any table imports it.
 
 A library table that is missing from the target metadata may hold unsent events, so this module
-hides its removal, and that of its indexes.
+hides its removal, and that of its indexes. It also keeps the outbox's optional index, which an
+operator may have created by hand.
 
 Alembic ignores ``ddl_if`` and ``after_create``, which give the outbox partial indexes on some
 databases and generated columns on others. This module hides those objects from the comparison, and
@@ -33,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import wrap_method
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
+    AGGREGATE_INDEX,
     GENERATED,
     GENERATED_KEYS,
     MYSQL,
@@ -189,6 +191,8 @@ def _is_kept(live: object) -> bool:
     # The metadata has a copy of the table, or a model that maps a part of it.
     if isinstance(live, sa.Column):
         return live.name in definition.c or (_is_outbox(definition) and live.name in GENERATED)
+    if _is_outbox(definition) and live.name == index_name(table, AGGREGATE_INDEX):
+        return True
     return any(
         live.name == str(index.name).replace(definition.name, table.name, 1)
         for index in _indexes_of(definition)

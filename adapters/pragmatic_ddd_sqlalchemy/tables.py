@@ -20,6 +20,7 @@ from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
+    AGGREGATE_INDEX,
     BLOCKING,
     DUE,
     FAILED,
@@ -70,13 +71,34 @@ on_outbox_table: list[Callable[[], None]] = []  # called by each call of ``outbo
 
 
 def outbox_table(
-    metadata: sa.MetaData, name: str = "outbox_message", schema: str | None = None
+    metadata: sa.MetaData,
+    name: str = "outbox_message",
+    schema: str | None = None,
+    *,
+    aggregate_index: bool = False,
 ) -> sa.Table:
-    """Define the outbox table in your metadata; its indexes are named after the table."""
+    """Define the outbox table in your metadata; its indexes are named after the table.
+
+    Args:
+        metadata: Receives the table, unless it already has it.
+        name: The table's name.
+        schema: Its schema, unless it is that of the metadata.
+        aggregate_index: Whether to add an index on ``aggregate_id``, also to a table that is
+            already defined. With it, the history of an aggregate is found without a scan.
+    """
+    check_type("aggregate_index", aggregate_index, bool)
     for listener in on_outbox_table:
         listener()
-    if (existing := existing_table(metadata, name, schema, OUTBOX_DDL)) is not None:
-        return existing
+    table = existing_table(metadata, name, schema, OUTBOX_DDL)
+    if table is None:
+        table = _new_outbox_table(metadata, name, schema)
+    optional_name = index_name(table, AGGREGATE_INDEX)
+    if aggregate_index and all(index.name != optional_name for index in table.indexes):
+        sa.Index(sa.schema.conv(optional_name), table.c.aggregate_id)
+    return table
+
+
+def _new_outbox_table(metadata: sa.MetaData, name: str, schema: str | None) -> sa.Table:
     table: sa.Table = sa.Table(
         name,
         metadata,
@@ -462,8 +484,9 @@ def creation_ddl(table: sa.Table, dialect: sa.Dialect) -> Iterator[sa.schema.Exe
 
 def _outbox_ddl(table: sa.Table, dialect: sa.Dialect) -> Iterator[sa.schema.ExecutableDDLElement]:
     yield sa.schema.CreateTable(table)
+    on_every_database = index_name(table, "ended"), index_name(table, AGGREGATE_INDEX)
     for index in sorted(table.indexes, key=lambda index: str(index.name)):
-        if dialect.name in _PARTIAL or index.name == index_name(table, "ended"):
+        if dialect.name in _PARTIAL or index.name in on_every_database:
             yield sa.schema.CreateIndex(index)
     if dialect.name in MYSQL:
         yield _generated_columns(table)

@@ -71,6 +71,7 @@ class Wiring:
         store: SqlAlchemyOutboxStore | None,
         sessions: object,
         archive: bool,
+        aggregate_index: bool,
         durable: bool,
         headers: HeaderSource,
         detect_gaps: Sequence[type[AggregateRoot]],
@@ -91,6 +92,7 @@ class Wiring:
         else:
             accept_unprepared_sqlite(self.engine)
         archive_table = archive_for(metadata, is_wanted=archive, has_store=store is not None)
+        _add_aggregate_index(metadata, is_wanted=aggregate_index, has_store=store is not None)
         mode = cdc.chosen_mode(mode, messaging.settings, store)
         self.store = self._new_store(archive_table, mode) if store is None else store
         check_store(self.store, self.engine)
@@ -203,3 +205,16 @@ class Wiring:
         timeouts = {} if self.outbox.timers is None else self.outbox.timers.timeouts
         if message.event_type not in timeouts.get(message.aggregate_type, ()):  # never published
             self.messaging.check_format(message)
+
+
+def _add_aggregate_index(metadata: sa.MetaData, *, is_wanted: bool, has_store: bool) -> None:
+    check_type("aggregate_index", is_wanted, bool)
+    if not is_wanted:
+        return
+    if has_store:
+        problem = (
+            "pass either aggregate_index or store: the table of a custom store takes the option "
+            "itself, as in outbox_table(metadata, name, aggregate_index=True)"
+        )
+        raise ConfigurationError([problem])
+    outbox_table(metadata, aggregate_index=True)

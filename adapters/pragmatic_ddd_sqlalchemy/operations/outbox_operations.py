@@ -197,7 +197,7 @@ class OutboxOperations:
     def message(self, message_id: str, *, context: int = 10) -> MessageDetail | None:
         """Return a message with up to ``context`` neighbors on each side; ``None`` if unknown.
 
-        SENT rows have no index by aggregate, so this may scan the table.
+        Without the optional index on ``aggregate_id``, this may scan the table.
         """
         check_count("context", context)
         entry = self.store.find(message_id)

@@ -4,6 +4,8 @@ The ``due``, ``unsent`` and ``hindered`` indexes of the outbox cover only unsent
 holds the blocking rows: those that are claimed, waiting for a retry, or FAILED. PostgreSQL and
 SQLite use partial indexes. MySQL and MariaDB have none, so stored generated columns are added and
 indexed after the table is created.
+
+The optional ``aggregate`` index covers all rows. Only an operator's lookups use it.
 """
 
 import sqlalchemy as sa
@@ -11,6 +13,7 @@ import sqlalchemy as sa
 OUTBOX_DDL = "ddl"  # the outbox's value of ``Table.info[DDL]``
 PARTIAL_INDEX = "pragmatic_ddd.partial"  # key in ``Index.info``: MySQL and MariaDB omit the index
 MYSQL = ("mysql", "mariadb")
+AGGREGATE_INDEX = "aggregate"  # the suffix of the optional index on aggregate_id
 
 DUE = "status IN ('PENDING', 'PROCESSING')"
 UNSENT = "status NOT IN ('SENT', 'SKIPPED')"

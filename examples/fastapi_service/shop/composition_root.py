@@ -25,4 +25,5 @@ app = Application.service(
     broker=settings.broker_url,
     topic=settings.topic,
     roles=settings.roles,
+    aggregate_index=True,  # finds an order's events without scanning the outbox
 )

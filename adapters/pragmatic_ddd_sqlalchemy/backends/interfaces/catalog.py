@@ -2,7 +2,7 @@
 
 import re
 from abc import abstractmethod
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, Protocol
 
 import attrs
@@ -92,6 +92,10 @@ class ICatalog(Protocol):
     def is_unbounded_text(self, live: AnyType) -> bool:
         """Return whether a reflected type holds a text of any length."""
         return isinstance(live, sa.String) and live.length is None
+
+    def invalid_indexes(self, table: sa.Table, connection: sa.Connection) -> Collection[str]:
+        """Return the names of the indexes that are reflected, although queries cannot use them."""
+        return ()
 
     def hidden_rows(self, table: sa.Table, connection: sa.Connection) -> HiddenRows | None:
         """Describe a table's row-level security, unless this role reaches all of its rows."""

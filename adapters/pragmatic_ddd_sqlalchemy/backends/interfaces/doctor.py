@@ -67,7 +67,14 @@ class IServerChecks(Protocol):
 
 
 class IDatabaseChecks(Protocol):
-    """The checks of one database. None changes anything, or reads a row of the library's tables."""
+    """The checks of one database. None changes anything, or reads a row of the library's tables.
+
+    Attributes:
+        create_index: The statement that adds ``{index}`` on ``{column}`` to ``{table}``, without
+            blocking writes if the database can.
+    """
+
+    create_index: str = "CREATE INDEX {index} ON {table} ({column})"
 
     @property
     @abstractmethod

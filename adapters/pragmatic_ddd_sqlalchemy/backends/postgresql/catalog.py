@@ -1,6 +1,6 @@
 """Reads PostgreSQL's catalog."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import sqlalchemy as sa
@@ -28,6 +28,12 @@ JOIN pg_class AS t ON t.oid = x.indrelid JOIN pg_class AS i ON i.oid = x.indexre
 WHERE t.relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass(
     concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text)))))
 """
+# CREATE INDEX CONCURRENTLY is still building them, or has failed.
+_INVALID_INDEXES = sa.text("""
+SELECT i.relname FROM pg_index AS x JOIN pg_class AS i ON i.oid = x.indexrelid
+WHERE NOT x.indisvalid AND x.indrelid = to_regclass(
+    concat_ws('.', quote_ident(CAST(:schema AS text)), quote_ident(CAST(:name AS text))))
+""")
 # One row for each command that the role is granted, unless it bypasses row-level security.
 # INSERT is left out, because a policy that rejects it causes an error.
 _COMMANDS = sa.text("""
@@ -71,6 +77,10 @@ class PostgreSqlCatalog(ICatalog):
         encoding = connection.execute(_SERVER_ENCODING).scalar_one()
         if encoding != "UTF8":
             yield f"the database encoding must be UTF8, not {encoding}"
+
+    def invalid_indexes(self, table: sa.Table, connection: sa.Connection) -> Collection[str]:
+        location = {"schema": schema_of(table, connection), "name": table.name}
+        return connection.scalars(_INVALID_INDEXES, location).all()
 
     def hidden_rows(self, table: sa.Table, connection: sa.Connection) -> HiddenRows | None:
         return _hidden_rows(table, connection)

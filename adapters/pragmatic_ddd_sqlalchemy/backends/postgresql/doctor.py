@@ -74,6 +74,7 @@ class PostgreSqlChecks(IDatabaseChecks):
     """A failed CREATE INDEX CONCURRENTLY leaves an invalid index."""
 
     server = PostgreSqlServerChecks()
+    create_index = "CREATE INDEX CONCURRENTLY {index} ON {table} ({column})"
 
     def index_problems(self, table_name: str, connection: sa.Connection) -> Iterator[Problem]:
         for index in connection.scalars(_INVALID_INDEXES, {"table": table_name}).all():

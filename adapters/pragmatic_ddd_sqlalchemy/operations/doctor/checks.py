@@ -266,6 +266,10 @@ class DatabaseChecks:
                 yield from problems or self.read(server_checks.index_problems, table)
             except OutboxStoreError as error:
                 yield _incomplete(error, is_essential=True)
+        # Advice must not fail this check. Others report an outbox that cannot be read.
+        if self._why_unreadable is None:
+            with contextlib.suppress(OutboxStoreError):
+                yield from self.read(server_checks.missing_aggregate_index, self.store.table)
 
     def _table_problems(self, table: sa.Table) -> list[Problem]:
         try:

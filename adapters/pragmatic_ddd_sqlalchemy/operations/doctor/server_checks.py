@@ -1,4 +1,4 @@
-"""The checks of ``doctor`` that read the database's catalog and settings, but no rows."""
+"""The checks of ``doctor`` that read the database's catalog and settings, but scan no rows."""
 
 import datetime as dt
 from collections.abc import Iterator, Sequence
@@ -14,8 +14,13 @@ from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
 from pragmatic_ddd_sqlalchemy.connections.row_security import hidden_rows
 from pragmatic_ddd_sqlalchemy.connections.timeouts import is_behind_pooler
 from pragmatic_ddd_sqlalchemy.errors import POOLER_ADVICE, is_denied, is_read_only
+from pragmatic_ddd_sqlalchemy.operations.aggregate_index import needs_aggregate_index
 from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import Note
-from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
+    AGGREGATE_INDEX,
+    OUTBOX_DDL,
+    index_name,
+)
 from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 from pragmatic_ddd_sqlalchemy.statements.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.store.archives import ARCHIVE_ADVICE, describe_unused, find_archive
@@ -51,6 +56,22 @@ def index_problems(table: sa.Table, connection: sa.Connection) -> Iterator[Probl
                 f"table {name} has no index on ({', '.join(columns)}), so queries scan it",
                 f"CREATE INDEX {index.name} ON {name} ({', '.join(columns)})",
             )
+
+
+def missing_aggregate_index(outbox: sa.Table, connection: sa.Connection) -> Iterator[Problem]:
+    """Find a large outbox without its optional index."""
+    name = _name_of(outbox, connection)
+    database = backend_of(connection.dialect).doctor
+    # An invalid index has its own warning, and its name may be the one that is needed here.
+    if list(database.index_problems(name, connection)):
+        return
+    if needs_aggregate_index(outbox, connection):
+        index = quoted(index_name(outbox, AGGREGATE_INDEX), connection)
+        yield Note(
+            f"table {name} is large and has no index on (aggregate_id), so the history of an "
+            "aggregate scans it, and the timeline of an event lists only nearby sent events",
+            database.create_index.format(index=index, table=name, column="aggregate_id"),
+        )
 
 
 def grant_problems(

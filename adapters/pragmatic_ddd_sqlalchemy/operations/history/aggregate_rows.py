@@ -1,6 +1,6 @@
 """Finds the rows of one aggregate in all the library's tables, without reading their payloads.
 
-A search takes no locks. It scans the outbox, whose sent rows have no index by aggregate, and an
+A search takes no locks. Without the optional index on ``aggregate_id``, it scans the outbox, and an
 erasure does so several times. The archive, the timers and the deliveries of ordered subscribers are
 found by index.
 

@@ -29,8 +29,8 @@ class HistoryOperations:
     """Shows and erases the history of an aggregate. It is created like ``TimerOperations``.
 
     The methods are thread-safe. They block, with an async engine too, and raise
-    ``OutboxStoreError`` if the database fails. Both scan the outbox, whose sent rows have no index
-    by aggregate.
+    ``OutboxStoreError`` if the database fails. Both scan the outbox, unless it has the optional
+    index on ``aggregate_id``.
 
     They find only committed rows, so test an erasure with a started application instead of
     ``outbox_tester``. They find the archive even if the application does not declare it.

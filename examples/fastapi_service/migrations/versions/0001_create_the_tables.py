@@ -21,6 +21,7 @@ LIBRARY_TABLES = (
 
 def upgrade() -> None:
     create_tables(*LIBRARY_TABLES)
+    op.create_index("outbox_message_aggregate", "outbox_message", ["aggregate_id"])
     op.create_table(
         "orders",
         sa.Column("id", sa.String(40), primary_key=True),

@@ -1,0 +1,29 @@
+"""Finds out whether the live outbox needs an index by aggregate, whatever the metadata says."""
+
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
+
+NEARBY_IDS = 50_000  # how far a lookup without the index reads, on each side of a message
+
+# The second is not ours, but serves the same lookups.
+_LEADING_COLUMNS = (["aggregate_id"], ["aggregate_type", "aggregate_id"])
+
+
+def needs_aggregate_index(outbox: sa.Table, connection: sa.Connection) -> bool:
+    """Return whether the outbox is too large to scan, and has no usable index of any name."""
+    first_id = connection.scalar(sa.select(sa.func.min(outbox.c.id))) or 0
+    last_id = connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
+    return last_id - first_id > 2 * NEARBY_IDS and not _has_index(outbox, connection)
+
+
+def _has_index(outbox: sa.Table, connection: sa.Connection) -> bool:
+    invalid = backend_of(connection.dialect).catalog.invalid_indexes(outbox, connection)
+    for index in sa.inspect(connection).get_indexes(outbox.name, schema_of(outbox, connection)):
+        is_partial = f"{connection.dialect.name}_where" in index.get("dialect_options", {})
+        columns = index["column_names"]
+        is_by_aggregate = any(columns[: len(leading)] == leading for leading in _LEADING_COLUMNS)
+        if is_by_aggregate and not is_partial and index["name"] not in invalid:
+            return True
+    return False
