@@ -1,4 +1,4 @@
-"""Lets the eager publisher wait until the relay of its process has drained the outbox."""
+"""Shows the eager publisher whether the relay of its process keeps up, and when it has finished."""
 
 import math
 import time
@@ -6,6 +6,8 @@ import time
 import attrs
 
 _POLL_SECONDS = 0.005
+# Long enough for the full batches of a burst. A relay that needs longer has a backlog, or hangs.
+_MAX_BUSY_SECONDS = 5.0
 
 
 @attrs.define(eq=False)
@@ -19,6 +21,25 @@ class RelayProgress:
 
     drained_at: float = -math.inf
     is_stopping: bool = False
+    # When the first round began that has not yet been followed by a batch with capacity to spare.
+    _busy_since: float = attrs.field(default=math.inf, init=False)
+
+    def begin_round(self) -> None:
+        """Record that the relay is working."""
+        self._busy_since = min(self._busy_since, time.monotonic())
+
+    def end_round(self, *, is_full: bool) -> None:
+        """Record a successful round. Unless its batch was full, the relay has caught up."""
+        if not is_full:
+            self._busy_since = math.inf
+
+    def suspend(self) -> None:
+        """Record that the relay has failed or may not claim. That lasts until it catches up."""
+        self._busy_since = -math.inf
+
+    def is_keeping_up(self) -> bool:
+        """Return whether the relay can be expected to send a new message promptly."""
+        return not self.is_stopping and time.monotonic() - self._busy_since < _MAX_BUSY_SECONDS
 
     def wait_until_drained(self, since: float, deadline: float) -> bool:
         """Wait for a round that begins at ``since`` or later, and finds nothing to send.

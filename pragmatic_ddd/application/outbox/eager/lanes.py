@@ -245,6 +245,11 @@ class LaneTable:
         """The number of lanes."""
         return len(self._by_aggregate)
 
+    def has_ready_messages(self, count: int) -> bool:
+        """Return whether at least ``count`` messages are in lanes that wait only for a worker."""
+        ready = itertools.chain(self._ready, self._ready_in_bulks)
+        return sum(len(lane.waiting) for lane in islice(ready, count)) >= count
+
     def put(self, stored: StoredMessage, give_up_at: float, bulk_at: float | None = None) -> None:
         """Add a message to the lane of its aggregate. ``bulk_at`` is the commit time of a bulk."""
         aggregate = stored.message.aggregate
@@ -299,6 +304,9 @@ class LaneTable:
             self._free_dropped(lane, lane.accept(claims))
         else:
             lane.postpone(now)
+            # The lane has stopped blocking the rows that it left behind, and now waits for them.
+            if lane.aggregate in self._left_behind:
+                self._unblocked = True
         self.schedule(lane)
 
     def drop(self, lane: Lane) -> list[StoredMessage]:
@@ -317,14 +325,13 @@ class LaneTable:
         self._claims.clear()
         return dropped
 
-    def leave_behind(self, stored: Sequence[StoredMessage]) -> bool:
-        """Remember which lanes block messages left to the relay. Return whether any lane does."""
+    def leave_behind(self, stored: Sequence[StoredMessage]) -> None:
+        """Remember which lanes block messages left to the relay."""
         aggregates = (one.message.aggregate for one in stored)
         self._left_behind.update(one for one in aggregates if one in self._by_aggregate)
-        return bool(self._left_behind)
 
     def take_unblocked(self) -> bool:
-        """Return whether a lane that blocked the relay has ended since the last call."""
+        """Return whether a lane has stopped blocking the relay since the last call."""
         unblocked, self._unblocked = self._unblocked, False
         return unblocked
 

@@ -13,13 +13,15 @@ Without a broker, the send itself may mark the rows as sent; see ``ports.outbox_
 then continues the lane, and the coordinator is not involved.
 
 In an ``Application``, a bulk goes to the relay of the same process, which sends it in batches. If
-there is none, or it would be slower, the lanes of bulks take turns with the others.
+there is none, or it would be slower, the lanes of bulks take turns with the others. Small commits
+go to that relay too, while as many messages as a bulk are waiting for a worker and the relay keeps
+up. The claims preserve each aggregate's order across both paths.
 """
 
 import datetime as dt
 import logging
-import math
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -49,6 +51,7 @@ from pragmatic_ddd.application.outbox.delivery.sending import (
 from pragmatic_ddd.application.outbox.delivery.slow_sends import MAX_EXTRA_THREADS, log_slow_send
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog, with_limits
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
+from pragmatic_ddd.application.outbox.eager.handover import RelayHandover
 from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane, Lane
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.application.outbox.relay_progress import RelayProgress
@@ -88,10 +91,10 @@ class EagerCollaborators:
 
     Attributes:
         bulk_size: A commit with this many messages is a bulk, which must not delay other commits.
-        relay_progress: That of the relay in this process, which can then take the bulks.
+        relay_progress: That of the relay in this process, which can then take bulks and bursts.
     """
 
-    bulk_size: float = math.inf
+    bulk_size: int = sys.maxsize
     relay_progress: RelayProgress | None = None
 
 
@@ -142,11 +145,8 @@ class EagerOutboxPublisher:
     _threads: list[threading.Thread] = attrs.field(init=False)
     _worker_count: int = attrs.field(init=False)  # without those that were replaced
     _is_held: bool = attrs.field(default=False, init=False)
-    # The progress of the relay, if it takes the bulks.
-    _bulk_relay: RelayProgress | None = attrs.field(default=None, init=False)
-    # When the last bulk went to the relay, and whether a lane was holding back part of it.
-    _bulk_left_at: float = attrs.field(init=False)
-    _is_bulk_blocked: bool = attrs.field(init=False)
+    # Set if the relay of this process takes bulks and bursts.
+    _handover: RelayHandover | None = attrs.field(default=None, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         self.config.check_against(self.publisher.longest_call)
@@ -165,8 +165,11 @@ class EagerOutboxPublisher:
             store=self._limited_store,
             monotonic=self.monotonic,
         )
-        if self._collaborators.relay_progress is not None and self._is_relay_as_fast():
-            self._bulk_relay = self._collaborators.relay_progress
+        relay = self._collaborators.relay_progress
+        if relay is not None and self._is_relay_as_fast():
+            self._handover = RelayHandover(
+                relay=relay, wake_relay=self._wake_relay, grace=self.config.grace
+            )
         self._reset()
         reset_in_child(self._reset)
 
@@ -175,8 +178,8 @@ class EagerOutboxPublisher:
         self._starting = threading.Lock()
         self._threads = []
         self._worker_count = 0
-        self._bulk_left_at = -math.inf
-        self._is_bulk_blocked = False
+        if self._handover is not None:
+            self._handover = attrs.evolve(self._handover)  # a forked child has handed over nothing
 
     def _is_relay_as_fast(self) -> bool:
         """With a custom event manager, the relay may send one message at a time."""
@@ -220,7 +223,9 @@ class EagerOutboxPublisher:
         """Wait until no messages are queued or in flight. Return ``False`` on timeout."""
         check_type("timeout", timeout, dt.timedelta)
         end = time.monotonic() + timeout.total_seconds()
-        return self._queue.wait_until_idle(timeout.total_seconds()) and self._wait_for_bulks(end)
+        if not self._queue.wait_until_idle(timeout.total_seconds()):
+            return False
+        return self._handover is None or self._handover.wait_until_sent(end)
 
     def shutdown(self) -> bool:
         """Send queued messages for up to ``pool.shutdown_timeout``, release the rest and stop.
@@ -265,19 +270,18 @@ class EagerOutboxPublisher:
     def _end_of_grace(self) -> float:
         return self.monotonic() + self.config.grace.total_seconds()
 
-    def _wait_for_bulks(self, deadline: float) -> bool:
-        """A script that exits after its commit expects a bulk to be sent like any other message."""
-        now = time.monotonic()
-        is_recent = now - self._bulk_left_at < self.config.grace.total_seconds()
-        if self._bulk_relay is None or not is_recent:
-            return True
-        if not self._is_bulk_blocked:
-            return self._bulk_relay.wait_until_drained(self._bulk_left_at, deadline)
-        self._wake_relay()  # the lanes have ended, so only a new round can find the rest
-        return self._bulk_relay.wait_until_drained(now, deadline)
-
     def _is_for_relay(self, count: int) -> bool:
-        return count >= self._collaborators.bulk_size and self._bulk_relay is not None
+        if self._handover is None:
+            return False
+        bulk_size = self._collaborators.bulk_size
+        if count >= bulk_size:
+            return True
+        # With a worker for each lane, nothing waits for long, and the queue's lock is not needed.
+        return (
+            self._queue.lane_count > self.pool.workers
+            and self._queue.has_ready_messages(bulk_size)
+            and self._handover.relay.is_keeping_up()
+        )
 
     def _announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
         token = None if reservation is None else reservation.claim_token
@@ -288,12 +292,18 @@ class EagerOutboxPublisher:
         if token is None and self.health.is_away:
             self._leave_to_relay(len(stored))
             return
-        if token is None and self._is_for_relay(len(stored)):
-            self._is_bulk_blocked = self._queue.leave_behind(stored)
-            self._bulk_left_at = time.monotonic()
-            self._wake_relay()  # not counted, because the metric would report an overload
-            return
         is_bulk = len(stored) >= self._collaborators.bulk_size
+        handover = self._handover
+        if handover is not None and token is None and self._is_for_relay(len(stored)):
+            self._queue.leave_behind(stored)
+            handover.record_handover(has_lanes=self._queue.lane_count > 0)
+            if is_bulk:
+                self._wake_relay()  # not counted, because the metric would report an overload
+            else:
+                self._leave_to_relay(len(stored))
+            return
+        if handover is not None and any(message.claim is None for message in stored):
+            handover.record_unclaimed_rows()
         if self._queue.put(stored, token=token, give_up_at=self._end_of_grace(), is_bulk=is_bulk):
             self._start_threads()
             return

@@ -80,6 +80,11 @@ class EagerQueue:
         """The number of aggregates with queued or in-flight messages. Only ``put`` raises it."""
         return self._lanes.count
 
+    def has_ready_messages(self, count: int) -> bool:
+        """Return whether at least ``count`` messages are in lanes that wait only for a worker."""
+        with self._lock:
+            return self._lanes.has_ready_messages(count)
+
     def reserve(self, token: str, count: int, expires_at: float) -> bool:
         """Reserve capacity for ``count`` messages and return whether it was available."""
         with self._lock:
@@ -116,13 +121,13 @@ class EagerQueue:
                 self._lanes.put(message, give_up_at, bulk_at)
             return True
 
-    def leave_behind(self, stored: Sequence[StoredMessage]) -> bool:
-        """Record messages left to the relay. Return whether it must wait for any lane to end."""
+    def leave_behind(self, stored: Sequence[StoredMessage]) -> None:
+        """Record messages left to the relay, which must wait for the lanes of their aggregates."""
         with self._lock:
-            return self._lanes.leave_behind(stored)
+            self._lanes.leave_behind(stored)
 
     def take_unblocked(self) -> bool:
-        """Return whether a lane that blocked the relay has ended since the last call."""
+        """Return whether a lane has stopped blocking the relay since the last call."""
         with self._lock:
             return self._lanes.take_unblocked()
 

@@ -331,6 +331,7 @@ class OutboxRelay:
         while not self._stopping:
             self._wake_up.clear()
             self._heartbeat.expect_round_in(0.0)
+            self._collaborators.progress.begin_round()
             try:
                 delay = self._round(follows_error=errors.in_a_row > 0)
                 errors.reset()
@@ -338,6 +339,7 @@ class OutboxRelay:
             except BaseException as error:  # the thread's outermost frame
                 if not isinstance(error, Exception) and in_main_thread():
                     raise  # Ctrl-C, or SystemExit from a signal handler
+                self._collaborators.progress.suspend()
                 self._heartbeat.round_ended(error)
                 delay = errors.record(error)
             self._heartbeat.expect_round_in(delay.total_seconds())
@@ -346,6 +348,7 @@ class OutboxRelay:
     def _round(self, *, follows_error: bool) -> dt.timedelta:
         """Run one round, and return the delay until the next."""
         if self._gate is not None and not self._gate.may_claim():
+            self._collaborators.progress.suspend()
             self._rounds.end()
             self._collaborators.progress.drained_at = time.monotonic()
             return _REFUSED_SLEEP
@@ -364,7 +367,9 @@ class OutboxRelay:
         done = self._rounds.next(may_prefetch=may_prefetch)
         if not done.claimed:
             self._collaborators.progress.drained_at = began_at
-        return self._after_round(done)
+        delay = self._after_round(done)
+        self._collaborators.progress.end_round(is_full=done.full)
+        return delay
 
     def _copy_round(self, copies: CopyRounds) -> dt.timedelta:
         """Have the database copy a batch, and claim only if that leaves due rows behind."""
@@ -374,7 +379,9 @@ class OutboxRelay:
         self._expects_rows = False
         if not (expects_rows or copies.copier.has_due_rows()):
             self._collaborators.progress.drained_at = began_at
-            return self._after_round(RelayRound())
+            delay = self._after_round(RelayRound())
+            self._collaborators.progress.end_round(is_full=False)
+            return delay
         copied = copies.next()
         count = 0 if copied is None else len(copied.event_types)
         if count:
@@ -382,6 +389,7 @@ class OutboxRelay:
         if copied is None or copied.needs_claim:
             return self._claim_round(may_prefetch=False)
         self._maintain(RelayRound(claimed=count, sent=count, full=copied.is_full))
+        self._collaborators.progress.end_round(is_full=copied.is_full)
         if copied.is_full:
             self._expects_rows = True
             return copies.remaining_pause()
