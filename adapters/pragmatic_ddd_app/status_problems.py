@@ -60,6 +60,8 @@ def find_problems(
             --once`` leaves such gaps.
         failing-subscribers, blocked-subscribers, unserved-subscribers, paused-subscribers: A
             subscriber has that ``activity``.
+        falling-behind: A subscriber works, but a due event has waited for 5 minutes. Delays,
+            backoffs and blocked aggregates do not count. This is always only a warning.
         overdue-timers: A timer is overdue. For a minute, this is only a warning.
         stranded-work: The code has left work behind, for example after a rename, and no other
             process serves it. Only ``status --app`` detects this.
@@ -77,6 +79,7 @@ def find_problems(
         detail = f"{'needs' if count == 1 else 'need'} a replay or a skip."
         problems.append(StatusProblem("dead-letters", counted(count, "dead letter"), detail))
     problems += _of_subscribers(subscribers)
+    problems += _falling_behind(subscribers)
     if timers is not None and timers.oldest_overdue_age >= _MOMENT:
         age = timers.oldest_overdue_age
         subject = counted(timers.overdue, "overdue scheduled event")
@@ -136,6 +139,24 @@ def _of_subscribers(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusP
             subject = counted(len(affected), "subscriber")
             detail = f"{'is' if len(affected) == 1 else 'are'} {state}: {_names(affected)}."
             yield StatusProblem(f"{state}-subscribers", subject, detail)
+
+
+def _falling_behind(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusProblem]:
+    behind = [status for status in subscribers if status.is_falling_behind]
+    busy = [status for status in behind if not status.is_throttled]
+    throttled = [status for status in behind if status.is_throttled]
+    for affected, advice in (
+        (busy, "Raise `concurrency` or `batch_size`, or run more workers."),
+        (throttled, "Raise `rate_limit`, or `concurrency` if the calls stay below that limit."),
+    ):
+        if affected:
+            yield StatusProblem(
+                "falling-behind",
+                counted(len(affected), "subscriber"),
+                f"{'is' if len(affected) == 1 else 'are'} falling behind: {_names(affected)}. "
+                f"A due event has waited for over {duration(STALLED_AFTER)}. {advice}",
+                fails_check=False,
+            )
 
 
 def _is_unserved(status: SubscriberStatus) -> bool:

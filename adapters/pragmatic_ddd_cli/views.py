@@ -80,6 +80,7 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
         has_worker: Whether a process has served it in the last 30 seconds, or holds a valid lease.
             A new subscription counts as served when it is registered.
         stalled: Whether its workers run, but have finished none of its due work for five minutes.
+        falling_behind: Whether it works, but a due event has waited for five minutes.
         suspects: The ids of its events that are suspected of crashing a worker.
         consecutive_failures: With ``latest_only``, its failures in a row; otherwise 0.
         oldest_pending_seconds: The age of the oldest pending event, less the subscriber's delay, or
@@ -146,6 +147,7 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
         "has_worker": status.has_worker,
         "suspects": list(status.suspects),
         "stalled": status.is_stalled,
+        "falling_behind": status.is_falling_behind,
     }
 
 
@@ -209,7 +211,7 @@ def print_subscribers(statuses: Sequence[SubscriberStatus]) -> None:
         print_table([*first, *_HELD_HEADERS], held)
 
 
-def _state(status: SubscriberStatus) -> str:
+def _activity(status: SubscriberStatus) -> str:
     activity = status.activity
     if activity == "active" and not status.has_worker:  # nothing is waiting for it
         activity = "no_worker"
@@ -220,8 +222,15 @@ def _state(status: SubscriberStatus) -> str:
         state += f" by {', '.join(status.withdrawn)}"
     if not status.has_worker and activity not in ("no_worker", "unserved"):
         state += "; no worker"
+    return state
+
+
+def _state(status: SubscriberStatus) -> str:
+    state = _activity(status)
     if status.is_stalled:
         state += "; work is due, but nothing has succeeded for 5 min"
+    if status.is_falling_behind:
+        state += "; falling behind"
     if status.suspects:
         state += f"; events suspected of crashing a worker: {len(status.suspects)}"
     if status.consecutive_failures:

@@ -1,13 +1,14 @@
-"""Whether a subscriber's workers run, but finish none of its due work, as in a crash loop.
+"""Whether a subscriber's workers finish none of its due work, as in a crash loop, or too little.
 
 Each start of a worker is a heartbeat, so only a success shows that it makes progress.
 
 A subscriber has stalled if, for five minutes, work has been due and a worker has run without a
 success. It has not stalled if it is paused, or if one call has been running for all that time.
+A subscriber that has not stalled is falling behind if an event has waited that long for a worker.
 """
 
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import attrs
@@ -34,15 +35,33 @@ class StallCheck:
 
     def is_stalled(self, *, pending_age: dt.timedelta | None, has_rate_limit: bool) -> bool:
         """Return the result, given the age of its oldest pending event, if any."""
-        # That age does not include the longest delay, which may belong to another event name.
-        longest_delay = self.group.longest_delay(self.sql.name)
-        if pending_age is None or pending_age + longest_delay <= STALLED_AFTER:
+        if not self._may_be_overdue(pending_age) or not self._runs_without_success():
             return False
-        return self._runs_without_success() and self._has_overdue(has_rate_limit=has_rate_limit)
+        if has_rate_limit:  # the limit is not stored, so any wait could be for a turn
+            return self._has_overdue(self.sql.tables.deliveries.c.takeovers > 1)
+        return self._has_overdue()
+
+    def is_falling_behind(
+        self, *, pending_age: dt.timedelta | None, withdrawn: Collection[str]
+    ) -> bool:
+        """Return the result for a subscriber that has a worker and has not stalled."""
+        if not self._may_be_overdue(pending_age) or not self.group.is_active(self.sql.name):
+            return False
+        delivery = self.sql.tables.deliveries.c
+        # The event of a long call is old because it is running, not because it waits.
+        running = [aggregate.queue_key for aggregate in self.held if _is_long_call(aggregate)]
+        return self._has_overdue(
+            delivery.queue_key.not_in(running), delivery.event_type.not_in(list(withdrawn))
+        )
 
     def waits_for_outbox(self, outbox_age: dt.timedelta) -> bool:
         """Return whether its workers finish nothing while it has old events in the outbox."""
         return outbox_age > STALLED_AFTER and self._runs_without_success()
+
+    def _may_be_overdue(self, pending_age: dt.timedelta | None) -> bool:
+        # That age does not include the longest delay, which may belong to another event name.
+        longest_delay = self.group.longest_delay(self.sql.name)
+        return pending_age is not None and pending_age + longest_delay > STALLED_AFTER
 
     def _runs_without_success(self) -> bool:
         name = self.sql.name
@@ -57,51 +76,61 @@ class StallCheck:
         done = self.sql.select([DeliveryStatus.DONE], status_at)
         return self._exists(done.where(status_at >= self._ago(STALLED_AFTER)))
 
-    def _has_overdue(self, *, has_rate_limit: bool) -> bool:
-        """Return whether a delivery has waited that long for nothing but a worker."""
+    def _has_overdue(self, *conditions: sa.ColumnElement[bool]) -> bool:
+        """Return whether a matching delivery has waited that long for nothing but a worker."""
         table = self.sql.tables.deliveries
         delivery = table.c
         queue = self.sql.tables.queues.c
         since = self._ago(STALLED_AFTER)
-        stored_before = [
-            (delivery.event_type == row["event_type"])
-            & (delivery.status_at <= self._ago(STALLED_AFTER + row["delay_ms"] * _MILLISECOND))
+        waits = {
+            row["event_type"]: STALLED_AFTER + row["delay_ms"] * _MILLISECOND
             for row in self.group.rows
             if row["subscriber"] == self.sql.name
+        }
+        if not waits:
+            return False
+        stored_before = [
+            (delivery.event_type == event_type) & (delivery.status_at <= self._ago(wait))
+            for event_type, wait in waits.items()
         ]
         is_pending = delivery.status == DeliveryStatus.PENDING.value
-        is_next = sa.exists().where(
+        at_front = sa.select(queue.queue_key).where(
             queue.queue_key == delivery.queue_key,
             # The head lags behind while a queue is claimed.
             (delivery.seq == queue.head) | (delivery.seq < queue.head + queue.claimed),
         )
         query = self.sql.select([DeliveryStatus.PENDING, DeliveryStatus.RETRYING], delivery.id)
         query = query.where(
-            delivery.status_at <= since,
+            delivery.status_at <= self._ago(min(waits.values())),  # a bound for the index
             sa.or_(*stored_before),
             delivery.due_at <= self._ago(dt.timedelta()),
             is_pending | (delivery.due_at <= since),
-            is_next,
+            _has_row(at_front),
+            *conditions,
         )
-        if has_rate_limit:  # the limit is not stored, so any wait could be for a turn
-            query = query.where(delivery.takeovers > 1)
         dependents = self.group.dependents()
         if dependencies := [name for name in dependents if self.sql.name in dependents[name]]:
             other = table.alias("dependency").c
-            has_waited = sa.exists().where(
+            awaited = sa.select(other.id).where(
                 other.message_id == delivery.message_id,
                 other.consumer_group == self.group.name,
                 other.subscriber.in_(dependencies),
                 other.seq.is_not(None) | (other.status_at > since),
             )
-            query = query.where(~has_waited)
-        return self._exists(query)
+            query = query.where(~_has_row(awaited))
+        # Without the index's order, PostgreSQL expects an early match and scans the table.
+        return self._exists(query.order_by(delivery.status, delivery.status_at))
 
     def _ago(self, age: dt.timedelta) -> object:
         return backend_of(self.connection.dialect).operations.comparable_time(self.group.now - age)
 
     def _exists(self, query: "sa.Select[Any]") -> bool:
         return self.connection.execute(query.limit(1)).first() is not None
+
+
+def _has_row(subquery: "sa.Select[Any]") -> sa.ColumnElement[bool]:
+    """Like EXISTS, which the planner could turn into a join that reads finished deliveries."""
+    return subquery.limit(1).scalar_subquery().is_not(None)
 
 
 def _is_long_call(held: HeldAggregate) -> bool:

@@ -67,6 +67,9 @@ class SubscriberStatus(SubscriberBacklog):
         is_stalled: Whether work has been due for five minutes, and a worker has run in that time
             without any success. A pause, a rate limit or a call of that length excuses this.
         waits_for_outbox: The same for work that is still in the outbox, which is not its failure.
+        is_falling_behind: Whether it has a worker and has not stalled, but a due event has waited
+            for five minutes. A delay, a backoff, a dependency, a blocked aggregate and a read
+            model's past events do not count.
     """
 
     handled_per_second: float
@@ -84,6 +87,7 @@ class SubscriberStatus(SubscriberBacklog):
     suspects: tuple[str, ...] = ()
     is_stalled: bool = False
     waits_for_outbox: bool = False
+    is_falling_behind: bool = False
 
     @has_worker.default
     def _is_served(self) -> bool:
@@ -228,11 +232,11 @@ def subscriber_statuses(
             first_stored_at = min([group.now, *(rows.first_stored_at for rows in in_outbox)])
             adjusted = backlog if read_model is None else read_model.adjust(backlog)
             stall_check = StallCheck(connection, sql, group, held)
+            pending_age = adjusted.oldest_pending_age if backlog.pending else None
             is_stalled = stall_check.is_stalled(
-                pending_age=adjusted.oldest_pending_age if backlog.pending else None,
-                has_rate_limit=backlog.name in turns,
+                pending_age=pending_age, has_rate_limit=backlog.name in turns
             )
-            yield SubscriberStatus(
+            status = SubscriberStatus(
                 **attrs.asdict(adjusted),
                 read_model=read_model,
                 handled_per_second=recent_rate(connection, done, group.now),
@@ -250,6 +254,12 @@ def subscriber_statuses(
                 is_stalled=is_stalled,
                 waits_for_outbox=stall_check.waits_for_outbox(group.now - first_stored_at),
             )
+            if status.has_worker and not is_stalled and not status.build_progress:
+                is_behind = stall_check.is_falling_behind(
+                    pending_age=pending_age, withdrawn=withdrawn
+                )
+                status = attrs.evolve(status, is_falling_behind=is_behind)
+            yield status
 
 
 def _count_withdrawn(

@@ -44,6 +44,21 @@ def test_load_raises_no_alert_until_it_stalls(database, app, command):
     assert command("status --check").code == 1
 
 
+def test_read_model_is_not_falling_behind_while_it_is_building(database, app, transactions):
+    store_live(app, "a1 b1")
+    a_loader(app, transactions).run()
+    deliveries = TABLES.deliveries
+    change(database, deliveries, deliveries.c.aggregate_id == "a", status="DONE")
+    change(database, deliveries, deliveries.c.aggregate_id == "b", status_at=LONG_AGO)
+    change(database, STATES, progress_at=LONG_AGO)
+    building = status_of(app)
+    assert (building.activity, building.is_falling_behind) == ("building", False)
+
+    change(database, STATES, phase="READY")
+
+    assert status_of(app).is_falling_behind
+
+
 def test_refused_load_is_shown_and_cannot_be_resumed(database, app, command):
     with database.begin() as connection:
         connection.execute(sa.insert(Note).values(label="precious"))
