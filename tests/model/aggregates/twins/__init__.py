@@ -4,8 +4,8 @@ Where plain SQLAlchemy succeeds and stores what the program meant, ``app.execute
 same query results, the same rows, and the same calls of insert and delete listeners, in any order.
 The rule has four exceptions:
 
-1. ``work.remove`` equals ``session.delete`` at the commit, but reads may omit the aggregate
-   earlier. A flush, a savepoint or a query that cannot be filtered may delete it earlier.
+1. ``work.remove`` equals ``session.delete`` at the commit, but after any flush, queries omit the
+   aggregate. An explicit flush, a savepoint or an unfilterable query may delete it earlier.
 2. After ``Line(order=order)``, ``order.lines`` shows the line once, and an explicit flush or the
    commit stores it.
 3. After "pop, get", a read that does not autoflush still finds the row.
@@ -13,6 +13,7 @@ The rule has four exceptions:
    SQLAlchemy leaves new children and an orphan's descendants to the database's cascade.
 
 A seed selects one short program. It runs on twin classes in a plain session, then on aggregates.
+Some styles have subclasses, and some programs turn autoflush off, entirely or for a block.
 
     tables.py   the tables and their rows
     styles.py   the aggregates and their twins

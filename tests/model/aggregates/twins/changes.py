@@ -60,7 +60,8 @@ def add_order(program):
     order_id = next(program.new_ids)
     program.rows["orders"][order_id] = {"customer_id": customer_id}
     lines = ", ".join(_new_line(program, order_id) for _ in range(program.random.randint(0, 2)))
-    program.write(f"work.add(Order(id={order_id}, customer_id={customer_id}, lines=[{lines}]))")
+    name = program.class_name("Order", order_id)
+    program.write(f"work.add({name}(id={order_id}, customer_id={customer_id}, lines=[{lines}]))")
 
 
 def change_quantity(program):
@@ -108,7 +109,8 @@ def merge_order(program):
     order_id = program.choose_id("orders")
     lines = _edited_lines(program, order_id, keeps_ids=True)
     version = f"{_order(order_id)}.version"
-    program.write(f"session.merge(Order(id={order_id}, version={version}, lines=[{lines}]))")
+    name = program.class_name("Order", order_id)
+    program.write(f"session.merge({name}(id={order_id}, version={version}, lines=[{lines}]))")
 
 
 def merge_line(program):
@@ -167,6 +169,7 @@ def delete_root(program):
     require(name == "Order" or not program.removed_root)
     has_new_lines = program.rows["lines"].keys() - INITIAL_ROWS["lines"].keys()
     if program.style.has_passive_deletes and (has_new_lines or program.orphaned):
+        require(program.autoflushes)
         program.write("session.query(Note).count()")  # exception 4: flush the changed lists first
     program.write(f"session.delete(work.get({name}, {root_id}))")
     delete_row(program.rows, table, root_id)
@@ -215,12 +218,23 @@ def savepoint(program):
     require(not program.is_in_savepoint)
     rows_before = copy.deepcopy(program.rows)
     rolls_back = program.chance(0.5)
-    program.write(f"with savepoint(session, rolls_back={rolls_back}):")
+    program.note_possible_flush()
     program.is_in_savepoint = True
-    _draw_changes(program, at_most=2)
+    with program.block(f"with savepoint(session, rolls_back={rolls_back}):"):
+        _draw_changes(program, at_most=2)
     program.is_in_savepoint = False
     if rolls_back:
         program.rows = rows_before
+    program.note_possible_flush()
+
+
+def without_autoflush(program):
+    # By exception 3, the block could still find an orphan that the twin has deleted.
+    require(program.autoflushes and not program.orphaned)
+    program.autoflushes = False
+    with program.block("with session.no_autoflush:"):
+        _draw_changes(program, at_most=2)
+    program.autoflushes = True
 
 
 _CHANGES = {
@@ -245,6 +259,7 @@ _CHANGES = {
     join_customers: 2,
     join_orders: 2,
     savepoint: 2,
+    without_autoflush: 3,
 }
 
 
@@ -281,7 +296,9 @@ def _new_line(program, order_id, *arguments, line_id=None, sku=None, may_load_pr
     product = f"product_id={product_id}"
     if may_load_product and program.style.is_declarative and program.chance(0.4):
         product = f"product=work.get(Product, {product_id})"
-    return f"Line(id={line_id}, sku={sku}, quantity={quantity}, {', '.join([product, *arguments])})"
+    name = program.class_name("Line", line_id)
+    others = ", ".join([product, *arguments])
+    return f"{name}(id={line_id}, sku={sku}, quantity={quantity}, {others})"
 
 
 def _edited_lines(program, order_id, *, keeps_ids):

@@ -1,11 +1,14 @@
 """The text of a program, and the rows that it means to store."""
 
+import contextlib
 import copy
 import itertools
 import random
 
 from tests.model.aggregates.twins.styles import STYLES
-from tests.model.aggregates.twins.tables import INITIAL_ROWS, delete_row
+from tests.model.aggregates.twins.tables import INITIAL_ROWS, delete_row, is_of_subclass
+
+SUBCLASSES = {"Order": "RushOrder", "Line": "GiftLine"}
 
 
 class NotApplicableError(Exception):
@@ -25,6 +28,9 @@ class Program:
         removed_root: The table and id passed to ``work.remove``. It stays in ``rows``.
         backref_lines: The ids of the lines that a backref has put into ``order.lines``.
         orphaned: The table and id of each row that has gone with an orphan since the last query.
+        autoflushes: Whether a query at this point flushes the session.
+        flushed_rows: ``rows`` at each point after ``work.remove`` at which a flush may have run.
+        has_flushed_removal: Whether a flush has certainly followed ``work.remove``.
     """
 
     def __init__(self, seed):
@@ -41,9 +47,41 @@ class Program:
         self.removed_root = None
         self.backref_lines = set()
         self.orphaned = set()
+        self.flushed_rows = []
+        self.has_flushed_removal = False
+        self._depth = 0
+        self.autoflushes = self.chance(0.75)
+        if not self.autoflushes:
+            self.write("session.autoflush = False")
 
     def write(self, statement):
-        self.statements.append(f"    {statement}" if self.is_in_savepoint else statement)
+        self.statements.append("    " * self._depth + statement)
+        if self.autoflushes:
+            self.note_possible_flush()
+
+    @contextlib.contextmanager
+    def block(self, header):
+        self.write(header)
+        self._depth += 1
+        yield
+        self._depth -= 1
+
+    def note_possible_flush(self):
+        if self.removed_root:
+            self.flushed_rows.append(copy.deepcopy(self.rows))
+
+    def note_flush(self):
+        self.note_possible_flush()
+        self.has_flushed_removal = bool(self.removed_root)
+        self.orphaned.clear()
+
+    def note_query(self):
+        if self.autoflushes:
+            self.note_flush()
+
+    def class_name(self, base_name, row_id):
+        is_subclass = self.style.inheritance and is_of_subclass(row_id)
+        return SUBCLASSES[base_name] if is_subclass else base_name
 
     def draw_step(self, weights):
         while True:
@@ -70,10 +108,13 @@ class Program:
 
     def intended_rows(self):
         """Return what a commit at this point should store."""
-        rows = {table: dict(table_rows) for table, table_rows in self.rows.items()}
+        return self.without_removed(self.rows)
+
+    def without_removed(self, rows):
+        remaining = {table: dict(table_rows) for table, table_rows in rows.items()}
         if self.removed_root:
-            delete_row(rows, *self.removed_root)
-        return rows
+            delete_row(remaining, *self.removed_root)
+        return remaining
 
     def _row_keys(self):
         return {(table, key) for table, table_rows in self.rows.items() for key in table_rows}

@@ -39,14 +39,15 @@ class Runner:
         classes = mapped_classes(program.style, as_aggregates=as_aggregates)
         execute = self._service.execute if as_aggregates else self._execute_on_twins
         outcome = Outcome()
-        reset_rows(self._engine, tables)
+        is_joined = program.style.inheritance == "joined"
+        reset_rows(self._engine, tables, is_joined=is_joined)
         try:
             # A program can be right although SQLAlchemy warns, as it does for a half-built line.
             with warnings.catch_warnings(action="ignore", category=sa.exc.SAWarning):
                 execute(functools.partial(_run_statements, program, classes, outcome))
         except Exception as error:  # noqa: BLE001  # the verdict reports it
             outcome.error = error
-        outcome.rows = read_rows(self._engine, tables)
+        outcome.rows = read_rows(self._engine, tables, is_joined=is_joined)
         return outcome
 
     def _execute_on_twins(self, body):

@@ -19,6 +19,7 @@ class Style:
         has_backref: Whether ``Line.order`` exists.
         has_passive_deletes: Whether the database, not the session, deletes a customer's orders.
         declares_everything: If not, only the database has the unique SKU and the cascade of picks.
+        inheritance: "single" or "joined", if the subclasses ``RushOrder`` and ``GiftLine`` exist.
     """
 
     name: str
@@ -27,6 +28,7 @@ class Style:
     has_listeners: bool = True
     has_passive_deletes: bool = False
     declares_everything: bool = True
+    inheritance: str | None = None
 
     @property
     def is_declarative(self):
@@ -40,6 +42,8 @@ STYLES = [
     Style("eager", lazy="selectin", has_listeners=False, has_passive_deletes=True),
     Style("one_way", has_backref=False, has_listeners=False, declares_everything=False),
     Style("map_aggregate", lazy="selectin", has_backref=False, has_passive_deletes=True),
+    Style("single_table", inheritance="single"),
+    Style("joined_tables", inheritance="joined"),
 ]
 
 
@@ -63,6 +67,9 @@ def mapped_classes(style, *, as_aggregates):
         for member in members:
             _listen(member, "after_insert", tables["products"], count_change=1)
             _listen(member, "after_delete", tables["products"], count_change=-1)
+    if style.inheritance:
+        for name, parent in {"RushOrder": "Order", "GiftLine": "Line"}.items():
+            classes[name] = _subclass(name, classes[parent], style, tables)
     return classes
 
 
@@ -75,6 +82,10 @@ def _declarative_classes(style, base, tables, as_aggregates):
 
     def versioned(table):
         return {"version_id_col": table.c.version} if as_aggregates else {}
+
+    def polymorphic(table):
+        arguments = {"polymorphic_on": table.c.kind, "polymorphic_identity": "base"}
+        return arguments if style.inheritance else {}
 
     class Customer(*root_bases, **named("customer")):
         __table__ = tables["customers"]
@@ -95,11 +106,12 @@ def _declarative_classes(style, base, tables, as_aggregates):
 
     class Order(*root_bases, **named("order")):
         __table__ = tables["orders"]
-        __mapper_args__ = versioned(__table__)
+        __mapper_args__ = versioned(__table__) | polymorphic(__table__)
         lines = children("Line", back_populates="order" if style.has_backref else None)
 
     class Line(base):
         __table__ = tables["lines"]
+        __mapper_args__ = polymorphic(__table__)
         options = children("Option")
         if style.is_declarative:
             product = orm.relationship(Product, back_populates="lines")
@@ -110,6 +122,13 @@ def _declarative_classes(style, base, tables, as_aggregates):
         __table__ = tables["options"]
 
     return Customer, Product, Order, Line, Option
+
+
+def _subclass(name, parent, style, tables):
+    members = {"__mapper_args__": {"polymorphic_identity": "subclass"}}
+    if style.inheritance == "joined":
+        members["__table__"] = tables["rush_orders" if name == "RushOrder" else "gift_lines"]
+    return type(name, (parent,), members)
 
 
 def _domain_classes(tables):
@@ -143,7 +162,7 @@ def _domain_classes(tables):
 
 
 def _listen(mapped_class, event, products, count_change):
-    @sa.event.listens_for(mapped_class, event)
+    @sa.event.listens_for(mapped_class, event, propagate=True)
     def record(_mapper, connection, instance):
         calls = orm.object_session(instance).info["listener_calls"]
         calls.append(f"{event} {mapped_class.__name__} {instance.id}")

@@ -21,6 +21,13 @@ _CASCADES = {
     "orders": [("lines", "order_id")],
     "lines": [("options", "line_id"), ("notes", "line_id"), ("picks", "line_id")],
 }
+# The table that joined inheritance adds to each of these.
+_SUBCLASS_TABLES = {"orders": "rush_orders", "lines": "gift_lines"}
+
+
+def is_of_subclass(row_id):
+    """In a style with inheritance, an odd id belongs to a ``RushOrder`` or a ``GiftLine``."""
+    return row_id % 2 == 1
 
 
 def table_name(name, *, has_passive_deletes):
@@ -43,11 +50,15 @@ def define_tables(metadata, *, has_passive_deletes, declares_everything=True):
         key = sa.ForeignKey(tables[f"{parent}s"].c.id, ondelete="CASCADE" if cascades else None)
         return sa.Column(f"{parent}_id", sa.Integer, key, nullable=False)
 
+    def kind():
+        return sa.Column("kind", sa.String(10), nullable=False, server_default="base")
+
     define("customers", number("version"))
     define("products", number("version"), number("line_count"))
-    define("orders", number("version"), reference("customer", cascades=has_passive_deletes))
+    define("orders", kind(), number("version"), reference("customer", cascades=has_passive_deletes))
     define(
         "lines",
+        kind(),
         reference("order", cascades=has_passive_deletes),
         reference("product"),
         number("sku"),
@@ -59,26 +70,40 @@ def define_tables(metadata, *, has_passive_deletes, declares_everything=True):
     define("notes", reference("line", cascades=True))
     define("picks", reference("line", cascades=declares_everything))
     define("holds", reference("line"))
+    for name, subclass_table in _SUBCLASS_TABLES.items():
+        on_delete = "CASCADE" if has_passive_deletes else None
+        key = sa.ForeignKeyConstraint(["id"], [tables[name].c.id], ondelete=on_delete)
+        define(subclass_table, key)
     return tables
 
 
-def reset_rows(engine, tables):
+def reset_rows(engine, tables, *, is_joined):
     with engine.begin() as connection:
         for table in reversed(tables.values()):
             connection.execute(table.delete())
-        for name, table in tables.items():
-            rows = [{"id": key, **row} for key, row in INITIAL_ROWS[name].items()]
-            connection.execute(table.insert(), rows)
+        for name, initial_rows in INITIAL_ROWS.items():
+            rows = [{"id": key, **row} for key, row in initial_rows.items()]
+            connection.execute(tables[name].insert(), rows)
+        for name, subclass_table in _SUBCLASS_TABLES.items():
+            table = tables[name]
+            ids = list(filter(is_of_subclass, INITIAL_ROWS[name]))
+            connection.execute(table.update().where(table.c.id.in_(ids)).values(kind="subclass"))
+            if is_joined:
+                connection.execute(tables[subclass_table].insert(), [{"id": key} for key in ids])
 
 
-def read_rows(engine, tables):
+def read_rows(engine, tables, *, is_joined):
     """Read only the columns of the initial rows, because twins set no versions or positions."""
     rows = {}
     with engine.connect() as connection:
-        for name, table in tables.items():
-            columns = next(iter(INITIAL_ROWS[name].values()))
-            stored = connection.execute(table.select()).mappings()
+        for name, initial_rows in INITIAL_ROWS.items():
+            columns = next(iter(initial_rows.values()))
+            stored = connection.execute(tables[name].select()).mappings()
             rows[name] = {row["id"]: {column: row[column] for column in columns} for row in stored}
+        for name, subclass_table in _SUBCLASS_TABLES.items() if is_joined else ():
+            joined_ids = connection.scalars(tables[subclass_table].select()).all()
+            for key in set(filter(is_of_subclass, rows[name])).difference(joined_ids):
+                rows[name][key]["is_missing_in"] = subclass_table
     return rows
 
 
