@@ -66,9 +66,11 @@ PRIVATE_NAMES = (
     # It shows which relationship a query loads, so that its flush can leave a removed child in
     # place.
     "Select._compile_options._current_path",
+    # It shows that a query does not autoflush, and so must still find a removed aggregate.
+    "orm.QueryContext.default_load_options._autoflush",
     # It shows whether a restored object has delete listeners.
     "Mapper.dispatch",
-    # It gives the relationship of a list, for *=.
+    # It gives the relationship of a list, for *=, and of a set, for rehashing.
     "CollectionAdapter.attr.parent_token",
     # The check for unmapped fields reads the class's own constructor, and finds related classes
     # before the mappers are configured.

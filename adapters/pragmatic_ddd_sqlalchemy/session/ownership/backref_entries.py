@@ -3,6 +3,9 @@
 SQLAlchemy shows the line of ``order.lines.append(Line(order=order))`` twice, and stores one row.
 The backref's entry is removed at once if that cannot disturb the program's indexes, and otherwise
 at the commit.
+
+A list that is loaded after ``session.add(Line(order_id=order.id))`` has that line too. If the
+program then appends it, the commit removes one entry.
 """
 
 import functools
@@ -18,6 +21,8 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, lo
 
 # A key in InstanceState.info: the names of the lists in which the backref's entry still stands.
 _LISTED_BY_BACKREF = "pragmatic_ddd.listed_by_backref"
+# Likewise, for the lists that have a new child only because its foreign key names their parent.
+_LISTED_BY_KEY = "pragmatic_ddd.listed_by_key"
 
 
 def watch_backref_entries(relationship: Relationship) -> None:
@@ -38,11 +43,17 @@ def watch_backref_entries(relationship: Relationship) -> None:
             )
 
 
-def drop_backref_entries(parent: State, relationship: Relationship) -> None:
-    """Remove the backref's entry for each child that a flushed list holds more than once."""
+def note_added_by_key(child: State, relationship: Relationship) -> None:
+    """Record that a flush inserts a child that no list has received."""
+    child.info.setdefault(_LISTED_BY_KEY, set()).add(str(relationship))
+
+
+def drop_implicit_entries(parent: State, relationship: Relationship) -> None:
+    """Remove the entry from a backref or a key for each child that a flushed list repeats."""
     seen = set()
     for child in loaded_members(parent, relationship):
-        if id(child) in seen and _has_backref_entry(child, relationship):
+        has_key_entry = str(relationship) in instance_state(child).info.get(_LISTED_BY_KEY, ())
+        if id(child) in seen and (has_key_entry or _has_backref_entry(child, relationship)):
             drop_last_entry(parent, relationship, child)
         seen.add(id(child))
 
@@ -108,4 +119,5 @@ def _has_backref_entry(child: object, relationship: Relationship) -> bool:
 
 
 def _forget_entry(child: object, relationship: Relationship) -> None:
-    instance_state(child).info.get(_LISTED_BY_BACKREF, set()).discard(str(relationship))
+    for source in (_LISTED_BY_BACKREF, _LISTED_BY_KEY):
+        instance_state(child).info.get(source, set()).discard(str(relationship))

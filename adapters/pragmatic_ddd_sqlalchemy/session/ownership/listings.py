@@ -17,7 +17,7 @@ from sqlalchemy.orm.collections import collection_adapter
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
-from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_backref_entries
+from pragmatic_ddd_sqlalchemy.session.ownership.backref_entries import drop_implicit_entries
 from pragmatic_ddd_sqlalchemy.session.state.aliases import ListOfParent, State
 from pragmatic_ddd_sqlalchemy.session.structure.children import Relationship, loaded_members
 
@@ -138,7 +138,7 @@ def check_listed_once(parent: State, relationship: Relationship) -> None:
     children = loaded_members(parent, relationship)
     if len(set(map(id, children))) == len(children):
         return
-    drop_backref_entries(parent, relationship)
+    drop_implicit_entries(parent, relationship)
     counts = Counter(map(instance_state, loaded_members(parent, relationship)))
     ((child, count),) = counts.most_common(1)
     if count > 1:

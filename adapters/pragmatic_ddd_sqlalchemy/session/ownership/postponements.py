@@ -2,19 +2,21 @@
 
 An orphan is postponed for one of two reasons:
 
-- The database *requires* it: another row refers to it. It waits for an explicit flush.
+- The database *requires* it: another row refers to it. It waits until that reference is gone.
 - The query only loads another possible parent, so it cannot find the orphan. SQLAlchemy would have
   deleted it, so it is *overdue*: its deletion precedes every other query, and every write that may
-  need its unique key.
+  need its unique key or read its row.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, cast
 
 import attrs
+from sqlalchemy import ClauseElement
 from sqlalchemy.orm import Mapper, Session, attributes
 from sqlalchemy.orm.attributes import instance_state
 
+from pragmatic_ddd_sqlalchemy.session.ownership.cascades import changes_references
 from pragmatic_ddd_sqlalchemy.session.ownership.listings import Link
 from pragmatic_ddd_sqlalchemy.session.ownership.replacements import (
     find_replacements,
@@ -41,6 +43,7 @@ class Postponements:
         overdue: The overdue ones, with their identities.
         overdue_parts: At least those, and what will be deleted with them.
         loading: The classes of which the running query only loads one aggregate, or a part of one.
+        has_bulk_write: Whether a statement has written rows without the session's objects.
     """
 
     session: Session
@@ -48,6 +51,7 @@ class Postponements:
     overdue: dict[State, Identity] = attrs.field(factory=dict)
     overdue_parts: set[State] = attrs.field(factory=set)
     loading: Roots | None = None
+    has_bulk_write: bool = False
     _harmless_load: Roots | None = None  # the one that cannot find the overdue orphans
     _former_parents: set[State] = attrs.field(factory=set)
 
@@ -57,8 +61,13 @@ class Postponements:
             self._make_due()
             for orphan in self.orphans.values():
                 attributes.flag_dirty(orphan)
-        elif self.overdue and self._are_due():
+            return
+        if self.overdue and self._are_due():
             self._make_due()
+        if self.has_bulk_write or self.session.deleted or changes_references(self.session, ()):
+            for (state, _), orphan in self.orphans.items():
+                if state not in self.overdue:  # the row that required it may be gone
+                    attributes.flag_dirty(orphan)
 
     def can_wait(
         self, orphans: Mapping[State, Sequence[ListOfParent]], receivers: Collection[State]
@@ -97,7 +106,7 @@ class Postponements:
             self._former_parents.update(parent for parent, _ in lists)
 
     def discard_overdue(self, state: State) -> None:
-        """Let an orphan wait for an explicit flush."""
+        """Let an orphan wait until no row requires it."""
         self.overdue.pop(state, None)
         if not self.overdue:
             self.overdue_parts.clear()
@@ -113,11 +122,12 @@ class Postponements:
         """Record that an object was expired or expunged, so that any load may find an orphan."""
         self._harmless_load = None
 
-    def may_need_their_keys(self) -> bool:
-        """Return whether the next flush inserts a row, or changes a column of a child."""
+    def must_precede_writes(self) -> bool:
+        """Return whether the next flush may need the keys of the orphans, or read their rows."""
         changed = map(instance_state, self.session.dirty)
         return bool(self.session.new) or any(
-            parent_links(state.mapper) and has_changed_column(state) for state in changed
+            (parent_links(state.mapper) and has_changed_column(state)) or _has_assigned_sql(state)
+            for state in changed
         )
 
     def clear(self) -> None:
@@ -129,7 +139,7 @@ class Postponements:
 
     def _are_due(self) -> bool:
         is_harmless = self.loading is not None and self.loading == self._harmless_load
-        return not is_harmless or bool(self.session.deleted) or self.may_need_their_keys()
+        return not is_harmless or bool(self.session.deleted) or self.must_precede_writes()
 
     def _make_due(self) -> None:
         for state, (cls, key, token) in list(self.overdue.items()):
@@ -142,3 +152,11 @@ class Postponements:
             if stored is not None:
                 self.session.delete(stored)
                 self.overdue[instance_state(stored)] = cls, key, token
+
+
+def _has_assigned_sql(state: State) -> bool:
+    """Return whether an object's UPDATE evaluates an expression, which may be a subquery."""
+    values = (state.dict.get(name) for name in state.committed_state)
+    return any(
+        isinstance(value, ClauseElement) or hasattr(value, "__clause_element__") for value in values
+    )

@@ -42,8 +42,11 @@ def omit(statement: ORMExecuteState, root: Mapper[Any], keys: Sequence[Key]) -> 
         ]
         is_kept = columns[0].is_(None) | ~has_key(columns, keys)
         # With include_aliases, SQLAlchemy would put the table's own name into an alias's ON clause.
-        criteria = with_loader_criteria(mapper, is_kept, propagate_to_loaders=False)
-        statement.statement = statement.statement.options(criteria)
+        # Without it, a criterion applies to no subclass. A concrete one has other columns.
+        for entity in mapper.self_and_descendants:
+            if entity is mapper or not entity.concrete:
+                criteria = with_loader_criteria(entity, is_kept, propagate_to_loaders=False)
+                statement.statement = statement.statement.options(criteria)
     selected = [column for column in query.column_descriptions if column.get("entity")]
     # SQLAlchemy 2.0 does not filter a class that only the WHERE clause names.
     is_named = selected or query.whereclause is None

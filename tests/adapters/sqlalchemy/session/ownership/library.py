@@ -86,6 +86,13 @@ class Loan(Base):
     state = orm.mapped_column(sa.Enum("open", native_enum=False))
 
 
+class Bookmark(Base):
+    """It prevents the deletion of its book."""
+
+    __tablename__ = "bookmarks"
+    book_id = orm.mapped_column(sa.ForeignKey("books.id"))
+
+
 class File(Base):
     __tablename__ = "files"
     book_id = _cascading("books")

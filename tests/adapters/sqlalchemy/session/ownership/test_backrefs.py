@@ -1,9 +1,16 @@
-"""Children that a backref has listed."""
+"""Children that a backref or a foreign key has listed."""
 
 import pytest
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from tests.adapters.sqlalchemy.session.ownership.library import SHELVED, Author, Book, Shelf, ids
+from tests.adapters.sqlalchemy.session.ownership.library import (
+    SHELVED,
+    Author,
+    Book,
+    Shelf,
+    ids,
+)
+from tests.adapters.sqlalchemy.session.ownership.shop import Line, Order
 
 pytestmark = pytest.mark.filterwarnings("ignore:Object of type <Book> not in session")
 
@@ -132,3 +139,29 @@ def test_an_expunged_child_is_stored_if_it_gets_another_parent(library):
         book.shelf = work.get(Shelf, 2)
 
     assert library.stored(Book.shelf_id) == SHELVED | {13: 2}
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+def test_a_child_that_is_added_by_its_key_can_be_appended_too(shop, flushes):
+    with shop.app.unit_of_work() as work:
+        order = work.get(Order, "b")
+        jug = Line(id="jug", sku="jug", order_id="b")
+        work.session.add(jug)
+        if flushes:
+            work.session.flush()
+        order.lines.append(jug)
+        work.commit()
+
+    assert [line.id for line in order.lines] == ["jug", "tea"]
+    assert shop.owners() == {"cup": "a", "pot": "a", "tea": "b", "jug": "b"}
+
+
+def test_a_child_that_is_added_by_its_key_cannot_be_appended_twice(library):
+    with library.app.unit_of_work() as work:
+        shelf = work.get(Shelf, 1)
+        book = Book(id=13, shelf_id=1)
+        work.session.add(book)
+        shelf.books.extend([book, book])
+
+        with pytest.raises(UnitOfWorkError, match="lists the same Book 2 times"):
+            work.commit()

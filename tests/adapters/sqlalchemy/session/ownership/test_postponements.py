@@ -1,11 +1,13 @@
 """Loading another parent leaves a removed child in place, but no query finds it."""
 
 import pytest
+import sqlalchemy as sa
 from sqlalchemy import orm
 
 from tests.adapters.sqlalchemy.session.ownership.library import (
     SHELVED,
     Book,
+    Bookmark,
     Room,
     Shelf,
     ids,
@@ -120,3 +122,36 @@ def test_a_bulk_insert_flushes_no_other_change(library):
         work.session.bulk_insert_mappings(Room, [{"id": 3, "version": 1}])
 
     assert library.stored(Shelf.room_id) == {1: 1, 2: 3}
+
+
+def test_its_deletion_precedes_an_assigned_subquery(library):
+    with library.command() as work:
+        shelf = work.get(Shelf, 1)
+        shelf.books.pop()
+        work.get(Shelf, 2)
+        shelf.name = sa.select(sa.func.count(Book.id)).scalar_subquery()
+
+    assert library.stored(Shelf.name)[1] == "2"
+
+
+def delete_bookmark(session):
+    session.delete(session.get(Bookmark, 1))
+
+
+def move_bookmark(session):
+    session.get(Bookmark, 1).book_id = 11
+
+
+def delete_bookmarks_in_bulk(session):
+    session.execute(sa.delete(Bookmark))
+
+
+@pytest.mark.parametrize("release", [delete_bookmark, move_bookmark, delete_bookmarks_in_bulk])
+def test_a_query_finds_a_required_child_only_while_a_row_refers_to_it(library, release):
+    library.insert(Bookmark, [1], book_id=12)
+
+    with library.command() as work:
+        work.get(Shelf, 1).books.pop()
+        assert ids(work, Book) == [11, 12, 21]
+        release(work.session)
+        assert ids(work, Book) == [11, 21]

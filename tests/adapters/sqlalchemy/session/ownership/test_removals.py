@@ -180,14 +180,41 @@ def test_sql_text_deletes_the_aggregate_only_if_it_names_its_tables(library, con
 
 
 @pytest.mark.parametrize("autoflush", [False, True])
-def test_merge_replaces_an_omitted_aggregate(library, autoflush):
+@pytest.mark.parametrize("is_omitted", [False, True])
+def test_merge_replaces_a_removed_aggregate(library, autoflush, is_omitted):
     with library.command() as work:
-        work.session.autoflush = autoflush
         work.remove(work.get(Shelf, 1))
-        assert ids(work, Shelf) == [2]
-        work.session.merge(Shelf(id=1, room_id=1, name="new"))
+        if is_omitted:
+            assert ids(work, Shelf) == [2]
+        work.session.autoflush = autoflush
+        work.session.merge(Shelf(id=1, room_id=1, name="new", books=[Book(id=13)]))
 
     assert library.stored(Shelf.name) == {1: "new", 2: "shelf 2"}
+    assert library.stored(Book.shelf_id) == {13: 1, 21: 2}
+
+
+def books_in_block(session):
+    with session.no_autoflush:
+        return session.scalars(sa.select(Book)).all()
+
+
+def books_with_option(session):
+    return session.scalars(sa.select(Book).execution_options(autoflush=False)).all()
+
+
+def books_with_legacy_option(session):
+    return session.query(Book).autoflush(False).all()  # SQLAlchemy's signature
+
+
+@pytest.mark.parametrize("find", [books_in_block, books_with_option, books_with_legacy_option])
+def test_a_query_without_autoflush_finds_the_children_until_the_next_flush(library, find):
+    with library.command() as work:
+        work.remove(work.get(Shelf, 1))
+        assert {book.id for book in find(work.session)} == {11, 12, 21}
+
+        assert ids(work, Room) == [1, 2]  # it autoflushes, but deletes nothing
+
+        assert {book.id for book in find(work.session)} == {21}
 
 
 def test_a_link_to_a_removed_aggregate_can_be_removed(library):
