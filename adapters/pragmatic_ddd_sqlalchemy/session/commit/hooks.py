@@ -59,6 +59,7 @@ from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import (
 from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots
+from pragmatic_ddd_sqlalchemy.session.tracking.entity_sets import protect_set_iteration, rehash_sets
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.tracking.work import note_detached
 
@@ -73,6 +74,7 @@ def listen(sessions: type[Session], *, only: type[OutboxSession] | None = None) 
     """
     track_writes()
     track_mutations()
+    protect_set_iteration()
     listeners: dict[SessionEvent, Callable[..., None]] = {
         "after_attach": _attach,
         "deleted_to_detached": note_detached,
@@ -90,8 +92,9 @@ def listen(sessions: type[Session], *, only: type[OutboxSession] | None = None) 
         del listeners["before_commit"]
     for name, listener in listeners.items():
         call = listener if only is None else functools.partial(_call_for, only, listener)
-        # after_commit runs first, so that a failing listener cannot hide the commit.
-        add_listener(sessions, name, call, insert=name == "after_commit")
+        # These run first, so that a failing listener cannot hide a commit or a rollback.
+        is_first = name in {"after_commit", "after_transaction_end"}
+        add_listener(sessions, name, call, insert=is_first)
 
 
 def listen_to_commits(session: OutboxSession) -> None:
@@ -211,6 +214,7 @@ def _use_connection(session: OutboxSession, _: SessionTransaction, connection: C
 
 
 def _after_flush(session: OutboxSession, _context: object) -> None:
+    rehash_sets(session)
     stack = session.outbox_work.stack
     if stack is not None:
         stack.has_flushed = True

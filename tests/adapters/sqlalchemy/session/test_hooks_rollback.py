@@ -315,3 +315,26 @@ def _paid(session: Session, order_id: str) -> Order:
 def _message_ids(shop: Shop) -> list[str]:
     with shop.engine.connect() as connection:
         return list(connection.scalars(sa.select(outbox_message.c.message_id)))
+
+
+@pytest.mark.parametrize("is_savepoint", [False, True])
+def test_a_failing_end_listener_cannot_hide_a_rollback(shop: Shop, is_savepoint: bool) -> None:
+    def report(_session, transaction):
+        if transaction in to_report:
+            raise ConnectionError
+
+    shop.place("o1")
+    to_report = []
+    sessions = sessionmaker(shop.engine)
+    sa.event.listen(sessions, "after_transaction_end", report)
+    with shop.attached(sessions)() as session:
+        order = session.get_one(Order, "o1")
+        to_report.append(session.begin_nested() if is_savepoint else session.get_transaction())
+        order.pay()
+        session.flush()
+        with pytest.raises(ConnectionError):
+            to_report[0].rollback()
+        assert len(order.triggered_events) == 0
+        session.commit()
+
+    assert shop.rows() == ["order.placed"]
