@@ -38,6 +38,10 @@ _ASYNC_TYPES = (AsyncSession, AsyncUnitOfWork)
 _UNITS_OF_WORK = (IUnitOfWork, SqlAlchemyUnitOfWork, AsyncUnitOfWork)
 POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _NO_SERVICES = punq.Container()
+FIX_FOR_FACTORY = (
+    "a punq factory cannot get the session or unit of work of a call, so register the service's "
+    "class, and pass only its settings, as in container.register(Service, setting=value)"
+)
 
 
 class Source(enum.Enum):
@@ -354,7 +358,18 @@ def _sources_by_key(values: Mapping[Source, object]) -> dict[type, Source]:
 
 def _resolution_advice(error: Exception, values: Mapping[Source, object]) -> str:
     if isinstance(error, TypeError):
-        return "punq passes only the annotated parameters of a class, and none to a function"
+        return (
+            "punq passes only the annotated parameters of a class, and none to a function: "
+            "register the class, as in container.register(Service, setting=value)"
+        )
+    # The call's container has these, so a factory has asked the user's container for one.
+    provided = _sources_by_key(values).keys() - {MessageContext}
+    if any(str(error).endswith(str(key)) for key in provided):
+        return FIX_FOR_FACTORY
+    return _missing_service_advice(error, values)
+
+
+def _missing_service_advice(error: Exception, values: Mapping[Source, object]) -> str:
     advice = "add what is missing with container.register(...)"
     if Source.SESSION not in values:
         return f"{advice}; a session needs a def with an Engine or an async def with an AsyncEngine"

@@ -67,10 +67,7 @@ class CommandFunction:
         has_services = any(parameter.is_users_service for parameter in parameters)
         self._host_container = context.host_container if has_services else None
         self._leftovers = context.leftovers(
-            self.name,
-            kind="command",
-            is_async=self._is_async,
-            has_container=self._host_container is not None,
+            self.name, kind="command", is_async=self._is_async, has_services=has_services
         )
         self._injector = CommandInjector(
             subscriber=self.name,

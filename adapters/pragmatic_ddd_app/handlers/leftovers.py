@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd_app.flask_host import flask_session
+from pragmatic_ddd_app.injection import FIX_FOR_FACTORY
 from pragmatic_ddd_app.running_call import current_caller
 from pragmatic_ddd_app.session_scope import ScopedSession, current_session, is_managed
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import WRITES
@@ -48,6 +49,7 @@ _IN_OTHER_SESSION = (
     "call commit() or rollback(), or give the container the library's session. In dishka, "
     "declare its key with from_context(..., override=True)"
 )
+_REPORT_SECONDS = 60  # the writes may be lost each time, or the caller may commit them later
 
 _current: ContextVar["_Attempt | None"] = ContextVar("leftovers", default=None)
 
@@ -60,14 +62,16 @@ class Leftovers:
         subscriber: The name of the subscriber or the command.
         kind: Which of the two it is.
         scoped: The application's scoped session. Without one, it watches Flask-SQLAlchemy's.
-        has_container: Whether the handler's services may have sessions of their own.
+        has_services: Whether it takes services, which may have sessions of their own.
+        uses_punq: Whether punq provides those, and not another container.
         loop: Returns the event loop of async sessions.
     """
 
     subscriber: str
     kind: str = "subscriber"
     scoped: ScopedSession | None
-    has_container: bool
+    has_services: bool
+    uses_punq: bool
     loop: Callable[[], asyncio.AbstractEventLoop]
 
     def scoped_session(self) -> Session | None:
@@ -105,6 +109,13 @@ class Leftovers:
             misuse.once("uncommitted-scoped-session").warn(
                 f"command {self.subscriber!r} left uncommitted writes in the scoped session, which "
                 f"app.execute does not commit: {_FIX_FOR_COMMAND}"
+            )
+        elif self.uses_punq and problem == _IN_OTHER_SESSION:
+            subject = (self.kind, self.subscriber)
+            misuse.once("uncommitted-service-session", *subject, every=_REPORT_SECONDS).warn(
+                f"{self.kind} {self.subscriber!r} left uncommitted writes in a session that the "
+                f"library does not commit: {FIX_FOR_FACTORY}. If the service needs its own "
+                "session, call commit() or rollback()"
             )
         else:
             _logger.error(problem, self.kind, self.subscriber)
@@ -176,7 +187,7 @@ class _Attempt:
     def note_begin(self, session: Session) -> None:
         if self.is_closed or OWNED_BY_HANDLER in session.info:
             return
-        if self.leftovers.has_container or session is self.leftovers.scoped_session():
+        if self.leftovers.has_services or session is self.leftovers.scoped_session():
             self.transactions[session] = _Transaction()
 
     def note_commit(self, session: Session) -> None:

@@ -42,6 +42,7 @@ from pragmatic_ddd_sqlalchemy.session.commit.timers import (
 from pragmatic_ddd_sqlalchemy.session.consistency.invariants import (
     check_invariants_at_commit,
 )
+from pragmatic_ddd_sqlalchemy.session.in_place.untracked import warn_of_untracked_changes
 from pragmatic_ddd_sqlalchemy.session.lost_events.shared_engines import warn_if_shared
 from pragmatic_ddd_sqlalchemy.session.state.aliases import State
 from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
@@ -161,6 +162,9 @@ class OutboxWriter:
             # Every aggregate now has the state that is stored. Checks of that state belong here.
             stack.check_rules()
             check_invariants_at_commit(stack)
+            work = session.outbox_work
+            if not work.protection.is_on:
+                warn_of_untracked_changes(session, is_first_commit=work.committed is None)
 
             load_returned(session, stack)
             messages, changes = self._builder.build(session, stack, pins)

@@ -112,6 +112,12 @@ class MutableAttributes:
             names += [name for name, _, _ in self._changed_fields(state, composite)]
         return names
 
+    def changed_columns(self, state: State) -> Iterator[str]:
+        """Yield the columns that certainly have a change that SQLAlchemy does not know."""
+        for name, comparison in self._differences(state):
+            if comparison is Comparison.CHANGED and not may_share(state, name):
+                yield name
+
     def copy_composites(self, state: State) -> None:
         """Assign the changed fields of composites to their columns."""
         for composite in self.composites:

@@ -26,7 +26,9 @@ from pragmatic_ddd_app import (
 )
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType, stored_state
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
+from tests.support.calls import count_calls
 
 
 class Changed(DomainEvent, name="mutations.changed"):
@@ -259,11 +261,69 @@ def test_reading_and_reverting_write_nothing(app, work):
     assert stored(app).version == 1
 
 
-def test_a_plain_session_leaves_an_aggregate_without_events_alone(app, session):
+def reported_attributes(caplog):
+    return sorted(
+        record.getMessage().split()[0]
+        for record in caplog.records
+        if record.pragmatic_ddd_code == "change-in-place-not-stored"
+    )
+
+
+def test_a_plain_session_reports_each_attribute_that_it_does_not_store(app, session, caplog):
+    misuse.logged_at.clear()
     crate = session.get(Crate, "c")
-    crate.change_everything()
-    session.commit()
+    for _ in range(2):
+        crate.change_everything()
+        session.commit()
+
     assert stored(app).contents() == UNCHANGED
+    names = ["codes", "groups", "label", "lid", "notes", "tags"]
+    assert reported_attributes(caplog) == ["Bottle.marks", *(f"Crate.{name}" for name in names)]
+
+
+def assign(crate):
+    crate.tags.append(1)
+    crate.tags = [*crate.tags, 2]
+
+
+def change_mutable_type(crate):
+    crate.groups["b"] = []
+
+
+def flag_change(crate):
+    crate.tags.append(1)
+    orm.attributes.flag_modified(crate, "tags")
+
+
+def change_with_event(crate):
+    crate.change_everything()
+    crate.announce()
+
+
+@pytest.mark.parametrize(
+    "use", [Crate.contents, assign, change_mutable_type, flag_change, change_with_event]
+)
+def test_a_plain_session_reports_nothing_that_it_stores_or_only_reads(session, caplog, use):
+    misuse.logged_at.clear()
+    crate = session.get(Crate, "c")
+    use(crate)
+    session.commit()
+    session.commit()
+
+    assert caplog.messages == []
+
+
+def test_a_later_commit_of_a_plain_session_does_not_compare_all_objects(app, session):
+    def calls_of_commit(crate_ids):
+        crates.extend(a_crate(str(crate_id)) for crate_id in crate_ids)
+        session.add_all(crates)
+        session.commit()
+        return count_calls(session.commit)
+
+    crates = []
+    session.expire_on_commit = False
+
+    assert calls_of_commit(range(100)) * 1.5 > calls_of_commit(range(100, 400))
 
 
 def test_other_models_are_not_tracked(app, work):
