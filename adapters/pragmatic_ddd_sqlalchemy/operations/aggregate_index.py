@@ -2,10 +2,12 @@
 
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import LARGE_TABLE_ROWS
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 
-NEARBY_IDS = 50_000  # how far a lookup without the index reads, on each side of a message
+# How far a lookup without the index reads, on each side of a message.
+NEARBY_IDS = LARGE_TABLE_ROWS // 2
 
 # The second is not ours, but serves the same lookups.
 _LEADING_COLUMNS = (["aggregate_id"], ["aggregate_type", "aggregate_id"])

@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.diagnosis import Problem, warning
 
 LONG_TRANSACTION = dt.timedelta(minutes=5)
+LARGE_TABLE_ROWS = 100_000  # from this size, doctor suggests optional indexes and settings
 
 
 class OpenTransaction(NamedTuple):
@@ -88,6 +89,12 @@ class IDatabaseChecks(Protocol):
     def index_problems(self, table_name: str, connection: sa.Connection) -> Iterable[Problem]:
         """Find the indexes of a table that exist, but that queries cannot use."""
         return ()
+
+    def vacuum_statement(
+        self, table: sa.Table, table_name: str, connection: sa.Connection
+    ) -> str | None:
+        """Return the statement that adds the vacuum settings that a large table lacks, if any."""
+        return None
 
     @abstractmethod
     def read_only_problems(self, connection: sa.Connection) -> Iterable[Problem]:

@@ -13,6 +13,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import (
     read_only_server,
     slow_isolation_level,
 )
+from pragmatic_ddd_sqlalchemy.backends.postgresql.autovacuum import missing_settings
 
 _INVALID_INDEXES = sa.text("""
 SELECT CAST(CAST(indexrelid AS regclass) AS text) FROM pg_index
@@ -80,6 +81,12 @@ class PostgreSqlChecks(IDatabaseChecks):
         for index in connection.scalars(_INVALID_INDEXES, {"table": table_name}).all():
             problem = f"index {index} is invalid, so queries do not use it"
             yield warning(problem, f"REINDEX INDEX CONCURRENTLY {index}")
+
+    def vacuum_statement(
+        self, table: sa.Table, table_name: str, connection: sa.Connection
+    ) -> str | None:
+        settings = missing_settings(table, table_name, connection)
+        return f"ALTER TABLE {table_name} SET ({', '.join(settings)})" if settings else None
 
     def read_only_problems(self, connection: sa.Connection) -> Iterator[Problem]:
         if connection.exec_driver_sql("SHOW transaction_read_only").scalar() != "off":

@@ -266,6 +266,8 @@ class DatabaseChecks:
                 yield from problems or self.read(server_checks.index_problems, table)
             except OutboxStoreError as error:
                 yield _incomplete(error, is_essential=True)
+            with contextlib.suppress(OutboxStoreError):  # advice must not fail this check
+                yield from self.read(server_checks.missing_vacuum_settings, table)
         # Advice must not fail this check. Others report an outbox that cannot be read.
         if self._why_unreadable is None:
             with contextlib.suppress(OutboxStoreError):

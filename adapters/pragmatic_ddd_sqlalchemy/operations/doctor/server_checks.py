@@ -74,6 +74,17 @@ def missing_aggregate_index(outbox: sa.Table, connection: sa.Connection) -> Iter
         )
 
 
+def missing_vacuum_settings(table: sa.Table, connection: sa.Connection) -> Iterator[Problem]:
+    """Find a large table whose indexes autovacuum cleans too rarely."""
+    name = _name_of(table, connection)
+    if statement := backend_of(connection.dialect).doctor.vacuum_statement(table, name, connection):
+        yield Note(
+            f"table {name} is large, so after a backlog, dead index entries can slow down its "
+            "queries for hours before autovacuum removes them",
+            statement,
+        )
+
+
 def grant_problems(
     server: IServerChecks, table: sa.Table, needed: Sequence[str], connection: sa.Connection
 ) -> Iterator[Problem]:
