@@ -179,8 +179,7 @@ def test_sql_text_deletes_the_aggregate_only_if_it_names_its_tables(library, con
         assert work.session.scalars(sa.select(Sign.id).where(sa.text(condition))).all() == signs
 
 
-@pytest.mark.parametrize("autoflush", [False, True])
-@pytest.mark.parametrize("is_omitted", [False, True])
+@pytest.mark.parametrize(("autoflush", "is_omitted"), [(True, False), (True, True), (False, True)])
 def test_merge_replaces_a_removed_aggregate(library, autoflush, is_omitted):
     with library.command() as work:
         work.remove(work.get(Shelf, 1))
@@ -191,6 +190,19 @@ def test_merge_replaces_a_removed_aggregate(library, autoflush, is_omitted):
 
     assert library.stored(Shelf.name) == {1: "new", 2: "shelf 2"}
     assert library.stored(Book.shelf_id) == {13: 1, 21: 2}
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+def test_merge_without_autoflush_warns_unless_the_removal_was_flushed(library, caplog, flushes):
+    with library.command() as work, work.session.no_autoflush:
+        work.remove(work.get(Shelf, 1))
+        if flushes:
+            work.session.flush()
+        work.session.merge(Shelf(id=1, room_id=1, name="new"))
+
+    codes = [record.pragmatic_ddd_code for record in caplog.records]
+    assert codes == ([] if flushes else ["merge-into-removed"])
+    assert library.stored(Shelf.name).get(1) == ("new" if flushes else None)
 
 
 def books_in_block(session):
