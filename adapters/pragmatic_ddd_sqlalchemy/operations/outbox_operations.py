@@ -182,7 +182,11 @@ class OutboxOperations:
         if after_id is not None:
             check_type("after_id", after_id, int)
             query = query.where(columns.id < after_id if newest_first else columns.id > after_id)
-        query = query.order_by(columns.id.desc() if newest_first else columns.id).limit(limit + 1)
+        # Without "+ 0", the planner may look for the first unsent row along the primary key, past
+        # all SENT rows. Later pages continue from there, instead of sorting the backlog again.
+        is_first_due_page = after_id is None and _selects_due_rows(where)
+        order = columns.id + 0 if is_first_due_page else columns.id
+        query = query.order_by(order.desc() if newest_first else order).limit(limit + 1)
         rows = self._transactions.read(lambda it: it.execute(query).all())
         entries = tuple(entry_of(row) for row in rows[:limit])
         return MessagePage(
@@ -502,6 +506,12 @@ class OutboxOperations:
                 rows = connection.execute(later.where(table.c.aggregate_id.in_(keys))).all()
                 requeue([row_id for row_id, kind, key in rows if (kind, key) in resent])
         return len(changed), missing
+
+
+def _selects_due_rows(where: MessageFilter) -> bool:
+    """Return whether it selects unsent rows, but not only dead letters, which are indexed by id."""
+    statuses = set(where.statuses) - {OutboxStatus.FAILED}
+    return bool(statuses) and statuses <= {OutboxStatus.PENDING, OutboxStatus.PROCESSING}
 
 
 def _parts(values: Sequence[T]) -> Iterator[Sequence[T]]:

@@ -5,6 +5,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.inboxes import (
 )
 
 # Not WHERE … IN (SELECT … LIMIT): a plan may run that once for each row, and delete more.
+# The last condition is always true, but makes the planner look the rows up instead of scanning.
 _PURGE = """
 WITH old AS (
     SELECT h.subscriber, h.message_id FROM {table} AS h
@@ -14,6 +15,7 @@ WITH old AS (
 )
 DELETE FROM {table} AS d USING old
 WHERE d.subscriber = old.subscriber AND d.message_id = old.message_id
+    AND NULLIF(old.message_id, old.message_id) IS NULL
 """
 _MOVE_PLACES = """
 INSERT INTO {table} AS p (aggregate_type, aggregate_id, epoch, aggregate_version, event_index)

@@ -41,6 +41,8 @@ FRAGMENTS = {
     WHERE o.aggregate_type = ANY (ARRAY[b.aggregate_type]) AND o.aggregate_id = b.aggregate_id
         AND o.status NOT IN ('SENT', 'SKIPPED')""",
     "in_index_order": "ORDER BY o.aggregate_type, o.aggregate_id, o.id",
+    # No limit, but the planner expects a tenth of the rows, and so prefers an index to a sort.
+    "all_by_index": "LIMIT (SELECT CAST(NULL AS bigint))",
     "few_aggregates": "NULLIF(b.aggregate_id, b.aggregate_id) IS NULL",
     "few_ids": "NULLIF(b.id, b.id) IS NULL",
     "aggregates": """json_to_recordset(CAST(:batch AS json))
@@ -258,11 +260,15 @@ ORDER BY o.due_at LIMIT 1
     backlog="""
 SELECT count(*) FILTER (WHERE o.status = 'PENDING') AS pending,
     count(*) FILTER (WHERE o.status = 'PROCESSING') AS processing,
-    count(*) FILTER (WHERE o.status = 'FAILED') AS failed,
-    EXTRACT(EPOCH FROM clock_timestamp()
-        - min(o.created_at) FILTER (WHERE o.status <> 'FAILED')) AS oldest_age,
+    (SELECT count(*) FROM (
+        SELECT 1 FROM {outbox} AS f WHERE f.status = 'FAILED' ORDER BY f.id {all_by_index}
+    ) AS f) AS failed,
+    EXTRACT(EPOCH FROM clock_timestamp() - min(o.created_at)) AS oldest_age,
     (SELECT max(s.sent_at) FROM {outbox} AS s) = {mark} AS has_unconfirmed
-FROM {outbox} AS o WHERE o.status NOT IN ('SENT', 'SKIPPED')
+FROM (
+    SELECT o.status, o.created_at FROM {outbox} AS o WHERE o.status IN ('PENDING', 'PROCESSING')
+    ORDER BY o.due_at, o.id {all_by_index}
+) AS o
 """,
     list_failed="""
 SELECT {entry_columns} FROM {outbox} AS o

@@ -112,6 +112,7 @@ def unsent_pages(table: sa.Table, connection: sa.Connection) -> Iterator[Sequenc
 
     No index orders these rows by id, so a query per page would sort them again each time.
     """
+    backend_of(connection.dialect).operations.prefer_indexes(connection)
     query = FilterSql(table, connection.dialect).select(
         _UNSENT, table.c.id, _size(table, connection)
     )
