@@ -9,6 +9,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
+    create_sqlite_engine,
     ddl,
     define_tables,
     outbox_table,
@@ -53,7 +54,9 @@ def call(cli, engine):
 
 
 def execute(engine, statement):
-    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+    # PostgreSQL builds an index concurrently only outside a transaction.
+    options = {"isolation_level": "AUTOCOMMIT"} if engine.name == "postgresql" else {}
+    with engine.execution_options(**options).begin() as connection:
         connection.exec_driver_sql(statement)
 
 
@@ -67,7 +70,9 @@ def timeline_ids(result):
 
 
 def schema_check(call):
-    return json.loads(call("doctor --json").out)["checks"][0]
+    report = json.loads(call("doctor --json").out)
+    notes = [note for note in report["notes"] if note["check"] == "schema"]
+    return report["checks"][0] | {"notes": notes}
 
 
 def test_a_service_adds_the_index_only_on_request(engine):
@@ -99,7 +104,7 @@ def test_the_option_does_not_require_the_index(store):
 
 
 def test_a_custom_store_takes_the_option_from_its_table():
-    engine = sa.create_engine("sqlite://")
+    engine = create_sqlite_engine(":memory:")
     metadata = sa.MetaData()
     store = SqlAlchemyOutboxStore(engine, outbox_table(metadata, "billing_outbox"))
 
