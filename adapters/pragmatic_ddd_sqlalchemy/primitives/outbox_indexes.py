@@ -5,7 +5,7 @@ holds the blocking rows: those that are claimed, waiting for a retry, or FAILED.
 SQLite use partial indexes. MySQL and MariaDB have none, so stored generated columns are added and
 indexed after the table is created.
 
-The optional ``aggregate`` index covers all rows. Only an operator's lookups use it.
+The optional ``aggregate`` index covers all rows. It is meant for an operator's lookups.
 """
 
 import sqlalchemy as sa
