@@ -57,10 +57,12 @@ class History:
     Attributes:
         aggregates: The number of aggregates; ``None`` for one per event.
         is_news: Whether the statistics date from when all these rows were due.
+        has_index: Whether the table has the optional index, which also covers these rows.
     """
 
     aggregates: int | None
     is_news: bool = False
+    has_index: bool = False
 
     def write(self, database: BenchDatabase, sent: int) -> None:
         """Insert this many SENT rows, for aggregates with and without a backlog."""
@@ -90,6 +92,7 @@ _histories = pytest.mark.parametrize(
         pytest.param(History(aggregates=1), id="hot"),
         pytest.param(History(aggregates=1, is_news=True), id="hot-and-just-sent"),
         pytest.param(History(aggregates=None), id="unique"),
+        pytest.param(History(aggregates=1, is_news=True, has_index=True), id="hot-and-indexed"),
     ],
 )
 
@@ -119,6 +122,10 @@ def _work(database: BenchDatabase, history: History, sent: int, meter: ICostMete
 
 
 def _check(database: BenchDatabase, history: History, meter: ICostMeter) -> None:
+    if history.has_index:
+        name = database.outbox.name
+        with database.engine.begin() as connection:
+            connection.exec_driver_sql(f"CREATE INDEX {name}_aggregate ON {name} (aggregate_id)")
     short = _work(database, history, _SHORT, meter)
     long = _work(database, history, _LONG, meter)
     grown = {name: (short.most[name], cost) for name, cost in long.most.items()}
