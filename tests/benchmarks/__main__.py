@@ -40,6 +40,7 @@ from tests.benchmarks import (
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.marks import missed
 from tests.benchmarks.quiet_machine import DATABASES, leave_running, restored_afterwards
+from tests.benchmarks.remote import suite as remote
 from tests.benchmarks.table import show
 
 _REPORT = Path("build/bench.json")
@@ -66,6 +67,7 @@ _PARTS: dict[str, Part] = {
     "durable_rocketmq": lambda quick: durable_rocketmq.run(quick=quick),
     "durable_scale": lambda quick: durable_scale.run(quick=quick),
     "fairness": lambda quick: fairness.run(quick=quick),
+    "remote": lambda quick: remote.run(quick=quick),
     "storage": lambda quick: sizing.storage(quick=quick),
     "old_snapshot": lambda quick: sizing.old_snapshot(quick=quick),
     "timers": lambda quick: timers.run(quick=quick),
@@ -75,7 +77,7 @@ _PARTS: dict[str, Part] = {
     "cdc": lambda quick: cdc.run(quick=quick),
 }
 # What a part needs beside the databases; brokers.py sees to its own.
-_BROKERS = {"rocketmq": ("rocketmq",), "cdc": ("kafka",)}
+_BROKERS = {"rocketmq": ("rocketmq",), "remote": ("rocketmq",), "cdc": ("kafka",)}
 _BROKERS |= {"durable": ("kafka",), "durable_scale": ("kafka",), "durable_rocketmq": ("rocketmq",)}
 _BROKERS |= dict.fromkeys(("consumers", "latency", "hot"), broker_process.SERVICES)
 

@@ -1,0 +1,1 @@
+"""Benchmarks with the database and the broker at a simulated distance."""
