@@ -39,8 +39,9 @@ _UNITS_OF_WORK = (IUnitOfWork, SqlAlchemyUnitOfWork, AsyncUnitOfWork)
 POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _NO_SERVICES = punq.Container()
 FIX_FOR_FACTORY = (
-    "a punq factory cannot get the session or unit of work of a call, so register the service's "
-    "class, and pass only its settings, as in container.register(Service, setting=value)"
+    "a service gets the session or unit of work of a call only if punq creates it without a "
+    "factory, so register its class with only its settings, as in "
+    "container.register(Service, setting=value)"
 )
 
 
@@ -360,12 +361,14 @@ def _resolution_advice(error: Exception, values: Mapping[Source, object]) -> str
     if isinstance(error, TypeError):
         return (
             "punq passes only the annotated parameters of a class, and none to a function: "
-            "register the class, as in container.register(Service, setting=value)"
+            "annotate them, and register the class itself"
         )
     # The call's container has these, so a factory has asked the user's container for one.
     provided = _sources_by_key(values).keys() - {MessageContext}
     if any(str(error).endswith(str(key)) for key in provided):
         return FIX_FOR_FACTORY
+    if any(str(error).endswith(str(key)) for key in (str, int, float, bool)):
+        return "pass a setting by its name, as in container.register(Service, setting=value)"
     return _missing_service_advice(error, values)
 
 

@@ -8,9 +8,11 @@ import asyncio
 import contextlib
 import functools
 import logging
+import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
+from weakref import WeakSet
 
 import attrs
 import sqlalchemy as sa
@@ -54,6 +56,19 @@ _REPORT_SECONDS = 60  # the writes may be lost each time, or the caller may comm
 _current: ContextVar["_Attempt | None"] = ContextVar("leftovers", default=None)
 
 
+class _LeftOpen(threading.local):
+    """The sessions that this thread's attempts have left in a transaction.
+
+    A service may use one again, such as a singleton, and no listener would then see it begin.
+    """
+
+    def __init__(self) -> None:
+        self.sessions: WeakSet[Session] = WeakSet()
+
+
+_left_open = _LeftOpen()
+
+
 @attrs.frozen(kw_only=True)
 class Leftovers:
     """Watches the attempts of one handler or command.
@@ -89,6 +104,8 @@ class Leftovers:
         attempt = _Attempt(self)
         if callers is not None:
             attempt.join(callers)
+        if self.has_services:
+            attempt.join_left_open()
         token = _current.set(attempt)
         try:
             yield
@@ -201,6 +218,13 @@ class _Attempt:
         for root in () if stack is None else stack.shares:
             transaction.watch(root.connection)
 
+    def join_left_open(self) -> None:
+        for session in list(_left_open.sessions):
+            if not session.in_transaction():
+                _left_open.sessions.discard(session)
+            elif session not in self.transactions and not _has_changes(session):
+                self.join(session)
+
     def note_unsaved(self) -> None:
         for session, transaction in list(self.transactions.items()):
             is_handlers = transaction.caller is current_caller() or session is self.scoped_session
@@ -217,6 +241,7 @@ class _Attempt:
     def close(self) -> None:
         self.is_closed = True
         for session in list(self.transactions):
+            _left_open.sessions.add(session)
             self.forget(session)
 
 

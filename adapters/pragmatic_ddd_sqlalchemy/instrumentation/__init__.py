@@ -19,7 +19,7 @@ This package imports nothing from the library. Higher layers register their call
     a class is mapped or configured  its mapper, attributes    mapping, session
     a store is created               engine, dialect, pool     connections, backends, store
     an outbox is created             all sessions              unattached_sessions
-    it is attached                   mappers, lists, sets      versioning, in_place, entity_sets
+    it is attached                   mappers, lists            versioning, in_place
                                      all async sessions        failures
       to a factory                   the factory's sessions    hooks
       to an engine or a class        all sessions              attachment, hooks

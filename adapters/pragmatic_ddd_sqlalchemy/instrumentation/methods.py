@@ -17,7 +17,6 @@ _SessionMethod = Literal[
 ]
 _AsyncSessionMethod = Literal["__aexit__", "close", "reset"]  # only these see the caller's error
 _InstrumentedListMethod = Literal["__imul__"]  # SQLAlchemy does not instrument it
-_InstrumentedSetMethod = Literal["__iter__"]  # a flush may rehash the set during a loop
 _AutogenContextMethod = Literal["run_object_filters"]  # Alembic's; only env.py can pass a filter
 
 # On one instance. An engine shares both with the copies from its execution_options().
@@ -46,7 +45,6 @@ WrappedMethod = Literal[
     _SessionMethod,
     _AsyncSessionMethod,
     _InstrumentedListMethod,
-    _InstrumentedSetMethod,
     _AutogenContextMethod,
     _DialectMethod,
     _PoolMethod,

@@ -70,7 +70,7 @@ PRIVATE_NAMES = (
     "orm.QueryContext.default_load_options._autoflush",
     # It shows whether a restored object has delete listeners.
     "Mapper.dispatch",
-    # It gives the relationship of a list, for *=, and of a set, for rehashing.
+    # It gives the relationship of a list, for *=.
     "CollectionAdapter.attr.parent_token",
     # The check for unmapped fields reads the class's own constructor, and finds related classes
     # before the mappers are configured.

@@ -16,7 +16,7 @@ from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from tests.adapters.app.shop import Paid, Parcel, an_app, column, database
 
 _CODE = "uncommitted-service-session"
-_FIX = r"a punq factory cannot get .* container.register\(Service, setting=value\)"
+_FIX = r"creates it without a factory, .* container.register\(Service, setting=value\)"
 
 
 @attrs.frozen
@@ -80,6 +80,17 @@ def test_the_lost_write_of_a_command_is_reported(engine, container, caplog, comm
     assert f"command {command.__name__!r}" in caplog.text
 
 
+@pytest.mark.parametrize("command", [pack, pack_and_flush])
+def test_it_is_reported_if_an_earlier_call_has_begun_the_transaction(
+    engine, container, caplog, command
+):
+    app = an_app(engine, container=container, roles=[])
+    app.execute(only_read)
+    app.execute(command)
+
+    assert codes(caplog) == [_CODE]
+
+
 def test_the_lost_write_of_a_subscriber_is_reported(engine, container, caplog):
     app = an_app(engine, container=container)
 
@@ -131,4 +142,15 @@ def test_a_factory_that_finds_no_session_gets_the_same_advice(engine, key):
     container.register(Parcels, factory=lambda: Parcels(container.resolve(key)))
 
     with pytest.raises(ConfigurationError, match=_FIX):
+        an_app(engine, container=container, roles=[]).execute(pack)
+
+
+def test_a_missing_setting_gets_advice_on_settings(engine):
+    class Limited:
+        def __init__(self, session: orm.Session, limit: int): ...
+
+    container = punq.Container()
+    container.register(Parcels, Limited)
+
+    with pytest.raises(ConfigurationError, match="pass a setting by its name"):
         an_app(engine, container=container, roles=[]).execute(pack)

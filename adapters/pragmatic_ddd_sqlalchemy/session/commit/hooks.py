@@ -59,7 +59,7 @@ from pragmatic_ddd_sqlalchemy.session.lost_events.connection_commits import (
 from pragmatic_ddd_sqlalchemy.session.state.phase import CommitPhase
 from pragmatic_ddd_sqlalchemy.session.state.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.structure.children import ChangedRoots
-from pragmatic_ddd_sqlalchemy.session.tracking.entity_sets import protect_set_iteration, rehash_sets
+from pragmatic_ddd_sqlalchemy.session.tracking.entity_sets import warn_of_changed_hashes
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.tracking.work import note_detached
 
@@ -74,7 +74,6 @@ def listen(sessions: type[Session], *, only: type[OutboxSession] | None = None) 
     """
     track_writes()
     track_mutations()
-    protect_set_iteration()
     listeners: dict[SessionEvent, Callable[..., None]] = {
         "after_attach": _attach,
         "deleted_to_detached": note_detached,
@@ -214,9 +213,12 @@ def _use_connection(session: OutboxSession, _: SessionTransaction, connection: C
 
 
 def _after_flush(session: OutboxSession, _context: object) -> None:
-    rehash_sets(session)
     stack = session.outbox_work.stack
     if stack is not None:
+        # After a commit, the sets are loaded again, or their unit of work has ended.
+        is_final = session.expire_on_commit or session.outbox_work.protection.is_on
+        if not (is_final and stack.phase is CommitPhase.FLUSHING):
+            warn_of_changed_hashes(session)
         stack.has_flushed = True
         if session.outbox_work.has_invariants:
             note_written_columns(session, stack)

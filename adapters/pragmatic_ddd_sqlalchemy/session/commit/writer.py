@@ -156,15 +156,17 @@ class OutboxWriter:
             )
         flag_changes_in_place(session, stack)
         stack.status.has_unstored |= bool(stack.pins)
+        # In a plain session, the flush would free these before their values are compared.
+        written = None if session.outbox_work.protection.is_on else session.dirty
         try:
             pins = flush_until_stable(session, stack)
 
             # Every aggregate now has the state that is stored. Checks of that state belong here.
             stack.check_rules()
             check_invariants_at_commit(stack)
-            work = session.outbox_work
-            if not work.protection.is_on:
-                warn_of_untracked_changes(session, is_first_commit=work.committed is None)
+            if written is not None:
+                is_first = session.outbox_work.committed is None
+                warn_of_untracked_changes(session, written, is_first_commit=is_first)
 
             load_returned(session, stack)
             messages, changes = self._builder.build(session, stack, pins)

@@ -2,7 +2,8 @@
 
 An orphan is postponed for one of two reasons:
 
-- The database *requires* it: another row refers to it. It waits until that reference is gone.
+- The database *requires* it: another row refers to it. It waits for an explicit flush, or for a
+  query that would find it after that reference is gone.
 - The query only loads another possible parent, so it cannot find the orphan. SQLAlchemy would have
   deleted it, so it is *overdue*: its deletion precedes every other query, and every write that may
   need its unique key or read its row.
@@ -13,11 +14,12 @@ from typing import Any, cast
 
 import attrs
 from sqlalchemy import ClauseElement
-from sqlalchemy.orm import Mapper, Session, attributes
+from sqlalchemy.orm import Mapper, ORMExecuteState, Session, attributes
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd_sqlalchemy.session.ownership.cascades import changes_references
 from pragmatic_ddd_sqlalchemy.session.ownership.listings import Link
+from pragmatic_ddd_sqlalchemy.session.ownership.query_filter import may_read
 from pragmatic_ddd_sqlalchemy.session.ownership.replacements import (
     find_replacements,
     with_new_unique_values,
@@ -43,7 +45,7 @@ class Postponements:
         overdue: The overdue ones, with their identities.
         overdue_parts: At least those, and what will be deleted with them.
         loading: The classes of which the running query only loads one aggregate, or a part of one.
-        has_bulk_write: Whether a statement has written rows without the session's objects.
+        may_be_released: Whether a write may have removed a reference that has required an orphan.
     """
 
     session: Session
@@ -51,7 +53,8 @@ class Postponements:
     overdue: dict[State, Identity] = attrs.field(factory=dict)
     overdue_parts: set[State] = attrs.field(factory=set)
     loading: Roots | None = None
-    has_bulk_write: bool = False
+    may_be_released: bool = False
+    _is_queried: bool = False  # whether the latest statement reads an orphan's table
     _harmless_load: Roots | None = None  # the one that cannot find the overdue orphans
     _former_parents: set[State] = attrs.field(factory=set)
 
@@ -64,10 +67,18 @@ class Postponements:
             return
         if self.overdue and self._are_due():
             self._make_due()
-        if self.has_bulk_write or self.session.deleted or changes_references(self.session, ()):
+        self.may_be_released |= bool(self.session.deleted) or changes_references(self.session, ())
+        # Checking after each write would take quadratic time in a loop over the orphans.
+        if self.may_be_released and self._is_queried:
+            self.may_be_released = False
             for (state, _), orphan in self.orphans.items():
-                if state not in self.overdue:  # the row that required it may be gone
+                if state not in self.overdue:
                     attributes.flag_dirty(orphan)
+
+    def note_statement(self, statement: ORMExecuteState) -> None:
+        """Record whether the statement that the next flush precedes could find an orphan."""
+        mappers = {state.mapper for state, _ in self.orphans}
+        self._is_queried = any(may_read(statement, mapper) for mapper in mappers)
 
     def can_wait(
         self, orphans: Mapping[State, Sequence[ListOfParent]], receivers: Collection[State]

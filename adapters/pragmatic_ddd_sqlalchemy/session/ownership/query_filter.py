@@ -35,18 +35,22 @@ def omit(statement: ORMExecuteState, root: Mapper[Any], keys: Sequence[Key]) -> 
     filters = list(_key_attributes(root))
     if not any(subject.isa(mapper) for mapper, _ in filters):
         return []
-    for mapper, names in filters:
+    # With include_aliases, SQLAlchemy would put the table's own name into an alias's ON clause.
+    # Without it, a criterion applies to no subclass. A concrete one has other columns.
+    entities = [
+        (entity, names)
+        for mapper, names in filters
+        for entity in mapper.self_and_descendants
+        if entity is mapper or not entity.concrete
+    ]
+    for entity, names in entities:
         columns = [
-            sa.type_coerce(getattr(mapper.class_, name), key_column.type)
+            sa.type_coerce(getattr(entity.class_, name), key_column.type)
             for name, key_column in zip(names, root.primary_key, strict=True)
         ]
         is_kept = columns[0].is_(None) | ~has_key(columns, keys)
-        # With include_aliases, SQLAlchemy would put the table's own name into an alias's ON clause.
-        # Without it, a criterion applies to no subclass. A concrete one has other columns.
-        for entity in mapper.self_and_descendants:
-            if entity is mapper or not entity.concrete:
-                criteria = with_loader_criteria(entity, is_kept, propagate_to_loaders=False)
-                statement.statement = statement.statement.options(criteria)
+        criteria = with_loader_criteria(entity, is_kept, propagate_to_loaders=False)
+        statement.statement = statement.statement.options(criteria)
     selected = [column for column in query.column_descriptions if column.get("entity")]
     # SQLAlchemy 2.0 does not filter a class that only the WHERE clause names.
     is_named = selected or query.whereclause is None

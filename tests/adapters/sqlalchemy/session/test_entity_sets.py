@@ -1,4 +1,4 @@
-"""A mapped set still finds its entities after a flush has generated their ids."""
+"""A flush that generates the id of an entity in a mapped set is reported."""
 
 import pytest
 import sqlalchemy as sa
@@ -6,6 +6,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, Entity
 from pragmatic_ddd_app import Application, Versioned
+from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 
 
 class Base(orm.DeclarativeBase):
@@ -15,125 +16,98 @@ class Base(orm.DeclarativeBase):
 class Task(Base, Entity):
     __tablename__ = "tasks"
     story_id = orm.mapped_column(sa.ForeignKey("stories.id"))
-    hours: orm.Mapped[int] = orm.mapped_column(default=0)
-    story = orm.relationship("Story", back_populates="tasks")
 
 
-class Label(Base, Versioned, AggregateRoot, name="sets.label"):
-    __tablename__ = "labels"
+class Note(Base, Entity):
+    __tablename__ = "notes"
+    __hash__ = object.__hash__
+    __eq__ = object.__eq__
+    story_id = orm.mapped_column(sa.ForeignKey("stories.id"))
 
 
 class Story(Base, Versioned, AggregateRoot, name="sets.story"):
     __tablename__ = "stories"
-    tasks: orm.Mapped[set[Task]] = orm.relationship(
-        cascade="all, delete-orphan", back_populates="story"
-    )
-    labels: orm.Mapped[set[Label]] = orm.relationship(secondary="story_labels")
+    tasks: orm.Mapped[set[Task]] = orm.relationship(cascade="all, delete-orphan")
+    notes: orm.Mapped[set[Note]] = orm.relationship(cascade="all, delete-orphan")
 
 
-story_labels = sa.Table(
-    "story_labels",
-    Base.metadata,
-    sa.Column("story_id", sa.ForeignKey("stories.id")),
-    sa.Column("label_id", sa.ForeignKey("labels.id")),
-)
-
-
-@pytest.fixture(params=["unit_of_work", "plain_session"])
-def session(request, tmp_path):
+@pytest.fixture
+def app(tmp_path, caplog):
     engine = sa.create_engine(f"sqlite:///{tmp_path}/sets.db")
     metadata = sa.MetaData()
     app = Application.service("sets", engine, metadata=metadata, roles=[])
     metadata.create_all(engine)
     Base.metadata.create_all(engine)
     with app.session() as session, session.begin():
-        session.add(Story(id=1, tasks={Task(id=1, hours=1)}))
-    with app.session() if request.param == "plain_session" else app.unit_of_work() as opened:
-        yield getattr(opened, "session", opened)
+        session.add(Story(id=1))
+    misuse.logged_at.clear()
+    caplog.clear()
+    yield app
     app.shutdown()
     engine.dispose()
 
 
-def stored_hours(session):
-    return sorted(session.scalars(sa.select(Task.hours)))
+def codes(caplog):
+    return [record.pragmatic_ddd_code for record in caplog.records]
+
+
+def count(app, cls):
+    with app.session() as session:
+        return session.scalar(sa.select(sa.func.count(cls.id)))
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-def test_a_child_can_be_discarded_after_a_query(session, is_new):
-    story = Story() if is_new else session.get(Story, 1)
-    session.add(story)
-    tasks = story.tasks
-    task = Task(hours=60)
-    tasks.add(task)
-    assert stored_hours(session) == [1, 60]
+def test_a_set_that_cannot_find_a_member_is_reported_once(app, caplog, is_new):
+    with app.unit_of_work() as work:
+        story = Story() if is_new else work.get(Story, 1)
+        work.add(story)
+        for _ in range(2):
+            story.tasks.add(Task())
+            work.session.flush()
 
-    tasks.discard(task)
-
-    assert story.tasks is tasks
-    assert stored_hours(session) == [1]
+    assert codes(caplog) == ["set-member-hash-changed"]
+    assert "Story.tasks" in caplog.text
 
 
-def test_a_link_to_another_aggregate_can_be_removed_after_a_flush(session):
-    story = session.get(Story, 1)
-    label = Label()
-    story.labels.add(label)
-    session.flush()
+@pytest.mark.parametrize(("name", "create"), [("tasks", lambda: Task(id=7)), ("notes", Note)])
+def test_a_stable_hash_lets_a_child_be_discarded(app, caplog, name, create):
+    child = create()
+    with app.unit_of_work() as work:
+        children = getattr(work.get(Story, 1), name)
+        children.add(child)
+        work.session.flush()
+        children.discard(child)
+        work.commit()
 
-    story.labels.remove(label)
-
-    assert session.scalar(sa.select(sa.func.count()).select_from(story_labels)) == 0
-
-
-@pytest.mark.filterwarnings("ignore:Object of type <Task> not in session")
-def test_a_child_that_is_added_after_its_backref_was_flushed_is_found(session):
-    story = session.get(Story, 1)
-    tasks = story.tasks
-    task = Task(hours=2, story=story)
-    assert stored_hours(session) == [1]
-
-    session.add(task)
-
-    assert stored_hours(session) == [1, 2]
-    assert task in tasks
+    assert (count(app, type(child)), codes(caplog)) == (0, [])
 
 
-def test_a_loop_that_flushes_visits_each_child_once(session):
-    story = session.get(Story, 1)
-    story.tasks.update(Task(hours=hours) for hours in range(2, 200))
-    visited = []
+def test_ids_that_only_the_commit_generates_are_not_reported(app, caplog):
+    with app.unit_of_work() as work:
+        work.get(Story, 1).tasks.add(Task())
+        work.commit()
 
-    for task in story.tasks:
-        visited.append(task.hours)
-        if len(visited) == 100:
-            session.flush()
-
-    assert sorted(visited) == list(range(1, 200))
+    assert (count(app, Task), codes(caplog)) == (1, [])
 
 
-def test_rehashing_fires_no_event_and_changes_nothing(session):
-    def record(*arguments):
-        events.append(arguments)
+@pytest.mark.parametrize("expires", [False, True])
+def test_they_are_reported_if_a_plain_session_keeps_the_set(app, caplog, expires):
+    with app.session() as session:
+        session.expire_on_commit = expires
+        story = session.get(Story, 1)
+        story.tasks.add(Task())
+        session.commit()
 
-    story = session.get(Story, 1)
-    story.tasks.add(Task())
-    events = []
-    for name in ("append", "remove"):
-        sa.event.listen(Story.tasks, name, record)
-    session.flush()
-    for name in ("append", "remove"):
-        sa.event.remove(Story.tasks, name, record)
-
-    assert (events, list(session.dirty)) == ([], [])
+    assert codes(caplog) == ([] if expires else ["set-member-hash-changed"])
 
 
-def test_a_new_child_stays_if_it_gets_the_id_of_a_deleted_member(session):
-    story = session.get(Story, 1)
-    (deleted,) = story.tasks
-    session.delete(deleted)
-    session.flush()
-    task = Task(hours=2)
-    story.tasks.add(task)
-    session.flush()
+def test_an_intersection_with_another_set_keeps_the_new_children(app):
+    with app.unit_of_work() as work:
+        story = work.get(Story, 1)
+        wanted = {Task()}
+        story.tasks |= wanted
+        work.session.flush()
+        story.tasks &= wanted
+        work.commit()
 
-    assert task.id == deleted.id
-    assert sorted(member.hours for member in story.tasks) == [1, 2]
+    assert count(app, Task) == 1

@@ -281,9 +281,28 @@ def test_a_plain_session_reports_each_attribute_that_it_does_not_store(app, sess
     assert reported_attributes(caplog) == ["Bottle.marks", *(f"Crate.{name}" for name in names)]
 
 
+@pytest.mark.parametrize("is_first_commit", [False, True])
+def test_it_reports_a_written_aggregate_that_the_program_has_dropped(
+    session, caplog, is_first_commit
+):
+    def change():
+        crate = session.get(Crate, "c")
+        crate.tags.append(1)
+        crate.codes = [1]
+
+    misuse.logged_at.clear()
+    if not is_first_commit:
+        session.commit()
+    with session.no_autoflush:
+        change()
+        session.add_all(a_crate(str(number)) for number in range(20))
+    session.commit()
+
+    assert reported_attributes(caplog) == ["Crate.tags"]
+
+
 def assign(crate):
-    crate.tags.append(1)
-    crate.tags = [*crate.tags, 2]
+    crate.tags = [*crate.tags, 1]
 
 
 def change_mutable_type(crate):

@@ -84,7 +84,10 @@ def count_subclass(program):
     require(program.style.inheritance)
     base_name = program.choose(list(SUBCLASSES))
     table = f"{base_name.lower()}s"
-    query = f"sa.select(sa.func.count({SUBCLASSES[base_name]}.id))"
+    key = f"{SUBCLASSES[base_name]}.id"
+    query = program.choose(
+        [f"sa.select(sa.func.count({key}))", f"sa.select(sa.func.count()).where({key} > 0)"]
+    )
     _see_query(program, query, lambda rows: sum(map(is_of_subclass, rows[table])), table)
 
 

@@ -14,6 +14,7 @@ from tests.adapters.sqlalchemy.session.ownership.library import (
     on_every_database,
 )
 from tests.adapters.sqlalchemy.session.ownership.shop import Option, Order
+from tests.support.calls import count_calls
 
 
 @on_every_database
@@ -155,3 +156,23 @@ def test_a_query_finds_a_required_child_only_while_a_row_refers_to_it(library, r
         assert ids(work, Book) == [11, 12, 21]
         release(work.session)
         assert ids(work, Book) == [11, 21]
+
+
+def test_releasing_required_children_one_by_one_takes_linear_time(library):
+    def release_all():
+        with library.command() as work:
+            books = list(work.get(Shelf, 2).books)
+            work.get(Shelf, 2).books.clear()
+            for book in books:
+                query = sa.select(Bookmark).filter_by(book_id=book.id)
+                for bookmark in work.session.scalars(query).all():
+                    work.session.delete(bookmark)
+
+    def calls_for(count):
+        library.insert(Book, range(100, 100 + count), shelf_id=2)
+        library.sql("INSERT INTO bookmarks (id, book_id) SELECT id, id FROM books WHERE id >= 100")
+        return count_calls(release_all)
+
+    calls_for(1)  # fills the caches
+
+    assert calls_for(60) < 4 * calls_for(20)
