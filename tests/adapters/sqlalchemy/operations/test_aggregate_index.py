@@ -9,7 +9,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
-    create_sqlite_engine,
+    create_memory_engine,
     ddl,
     define_tables,
     outbox_table,
@@ -104,7 +104,7 @@ def test_the_option_does_not_require_the_index(store):
 
 
 def test_a_custom_store_takes_the_option_from_its_table():
-    engine = create_sqlite_engine(":memory:")
+    engine = create_memory_engine()
     metadata = sa.MetaData()
     store = SqlAlchemyOutboxStore(engine, outbox_table(metadata, "billing_outbox"))
 

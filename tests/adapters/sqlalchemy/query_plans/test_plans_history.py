@@ -214,3 +214,16 @@ def test_statistics_from_before_a_backlog_was_touched_cause_no_scan_on_postgresq
     assert costs.indexes["dead_letter"] == {PRIMARY, "unsent"}
     for name in ("release", "retry_later"):
         assert costs.indexes[name] == {PRIMARY}, name
+
+
+@pytest.mark.service("postgresql")
+def test_the_count_of_a_large_backlog_reads_no_sent_rows_on_postgresql() -> None:
+    with bench_database("postgresql") as database:
+        refill(database, Rows(count=_LONG, status="SENT"), Rows(count=_LONG, prefix="backlog"))
+
+        with costs_of(
+            database.engine, database.outbox, PostgreSqlMeter("force_custom_plan")
+        ) as costs:
+            assert database.store().backlog().pending == _LONG
+
+    assert costs.indexes["backlog"] == {"due", "ended", "failed"}
