@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import attrs
 import sqlalchemy as sa
@@ -197,7 +197,8 @@ class _Transaction:
 class _Attempt:
     leftovers: Leftovers
     scoped_session: Session | None = None
-    transactions: dict[Session, _Transaction] = attrs.Factory(dict)
+    # Weak, because a program may leave its sessions and their connections to the garbage collector.
+    transactions: WeakKeyDictionary[Session, _Transaction] = attrs.Factory(WeakKeyDictionary)
     unsaved: dict[Session, str] = attrs.Factory(dict)
     is_closed: bool = False  # a task that the handler has started may outlive the attempt
 
@@ -226,7 +227,7 @@ class _Attempt:
                 self.join(session)
 
     def note_unsaved(self) -> None:
-        for session, transaction in list(self.transactions.items()):
+        for session, transaction in self._watched():
             is_handlers = transaction.caller is current_caller() or session is self.scoped_session
             if is_handlers and (transaction.has_written or _has_changes(session)):
                 self.unsaved[session] = _IN_OTHER_SESSION
@@ -240,9 +241,15 @@ class _Attempt:
 
     def close(self) -> None:
         self.is_closed = True
-        for session in list(self.transactions):
+        for session, _ in self._watched():
             _left_open.sessions.add(session)
             self.forget(session)
+
+    def _watched(self) -> Iterator[tuple[Session, _Transaction]]:
+        for reference in self.transactions.keyrefs():  # a copy, because other threads add to it
+            session = reference()
+            if session is not None and (transaction := self.transactions.get(session)):
+                yield session, transaction
 
 
 def _has_changes(session: Session) -> bool:

@@ -1,6 +1,7 @@
 """A punq factory cannot get the session of a call, so the writes of its service are reported."""
 
 import asyncio
+import gc
 
 import attrs
 import punq
@@ -125,6 +126,17 @@ def test_a_service_may_use_a_session_of_its_own(engine, container, caplog, comma
 
     assert stored_cents(engine) == stored
     assert codes(caplog) == []
+
+
+def test_an_abandoned_session_returns_its_connection_during_the_call(engine, container):
+    def read_and_abandon(parcels: Parcels):
+        before = engine.pool.checkedout()
+        orm.Session(engine).scalar(sa.select(1))
+        gc.collect()  # frees the session
+        gc.collect()  # frees the connection that was watched
+        return engine.pool.checkedout() - before
+
+    assert an_app(engine, container=container, roles=[]).execute(read_and_abandon) == 0
 
 
 def test_the_advice_stores_the_write(engine, container, caplog):
