@@ -6,6 +6,7 @@ from typing import Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, ORMExecuteState, class_mapper, with_loader_criteria
+from sqlalchemy.orm.interfaces import ORMOption
 from sqlalchemy.sql import visitors
 
 from pragmatic_ddd_sqlalchemy.backends.interfaces.transactions import COMMENTS
@@ -35,27 +36,46 @@ def omit(statement: ORMExecuteState, root: Mapper[Any], keys: Sequence[Key]) -> 
     filters = list(_key_attributes(root))
     if not any(subject.isa(mapper) for mapper, _ in filters):
         return []
-    # With include_aliases, SQLAlchemy would put the table's own name into an alias's ON clause.
-    # Without it, a criterion applies to no subclass. A concrete one has other columns.
-    entities = [
-        (entity, names)
-        for mapper, names in filters
-        for entity in mapper.self_and_descendants
-        if entity is mapper or not entity.concrete
-    ]
-    for entity, names in entities:
-        columns = [
-            sa.type_coerce(getattr(entity.class_, name), key_column.type)
-            for name, key_column in zip(names, root.primary_key, strict=True)
-        ]
-        is_kept = columns[0].is_(None) | ~has_key(columns, keys)
-        criteria = with_loader_criteria(entity, is_kept, propagate_to_loaders=False)
-        statement.statement = statement.statement.options(criteria)
     selected = [column for column in query.column_descriptions if column.get("entity")]
+    sources, mentioned = _classes_of(query)
+    sources.update(column["entity"] for column in selected)
     # SQLAlchemy 2.0 does not filter a class that only the WHERE clause names.
-    is_named = selected or query.whereclause is None
+    is_filtered = bool(selected) or query.whereclause is None
+    for mapper, names in filters:
+        # With include_aliases, SQLAlchemy would put the table's own name into an alias's ON clause.
+        # Without it, a criterion applies to no subclass.
+        for entity in mapper.self_and_descendants:
+            is_joined = entity.class_ in sources and not entity.concrete
+            if entity.local_table is mapper.local_table or is_joined:
+                criteria = _without_keys(entity, names, root, keys)
+                statement.statement = statement.statement.options(criteria)
+            elif entity.class_ in mentioned:
+                is_filtered = False  # a criterion could add a table that the query does not join
     has_alias = any(column["aliased"] for column in selected)
-    return [mapper for mapper, _ in filters] if is_named and not has_alias else []
+    return [mapper for mapper, _ in filters] if is_filtered and not has_alias else []
+
+
+def _classes_of(query: "sa.Select[Any]") -> tuple[set[type], set[type]]:
+    """Return the mapped classes in a query's FROM clauses, and those in any clause."""
+    sources = set()
+    mentioned = set()
+    for part in visitors.iterate(query):
+        if isinstance(cls := getattr(part, "entity_namespace", None), type):
+            mentioned.add(cls)
+            if isinstance(part, sa.FromClause):
+                sources.add(cls)
+    return sources, mentioned
+
+
+def _without_keys(
+    entity: Mapper[Any], names: Sequence[str], root: Mapper[Any], keys: Sequence[Key]
+) -> ORMOption:
+    columns = [
+        sa.type_coerce(getattr(entity.class_, name), key_column.type)
+        for name, key_column in zip(names, root.primary_key, strict=True)
+    ]
+    is_kept = columns[0].is_(None) | ~has_key(columns, keys)
+    return with_loader_criteria(entity, is_kept, propagate_to_loaders=False)
 
 
 def may_read(

@@ -22,8 +22,9 @@ def warn_of_changed_hashes(session: Session) -> None:
                 continue
             lost = [member for member in members if member in new and member not in members]
             if lost:
-                misuse.once("set-member-hash-changed", type(holder), name).warn(
-                    f"{type(holder).__name__}.{name} no longer finds or discards a new "
+                cls: type = type(holder)
+                misuse.once("set-member-hash-changed", cls, name).warn(
+                    f"{cls.__name__}.{name} no longer finds or discards a new "
                     f"{type(lost[0]).__name__}, whose hash has changed with its generated id: use "
                     "a list, assign the id in the constructor, or write "
                     "__hash__ = object.__hash__ and __eq__ = object.__eq__ in that class"

@@ -167,17 +167,17 @@ def delete_root(program):
     name, table, root_id = _choose_root(program)
     # Otherwise the twin could delete a removed order twice.
     require(name == "Order" or not program.removed_root)
-    has_new_lines = program.rows["lines"].keys() - INITIAL_ROWS["lines"].keys()
-    if program.style.has_passive_deletes and (has_new_lines or program.orphaned):
-        require(program.autoflushes)
-        program.write("session.query(Note).count()")  # exception 4: flush the changed lists first
+    _flush_changed_lists(program)
     program.write(f"session.delete(work.get({name}, {root_id}))")
     delete_row(program.rows, table, root_id)
 
 
 def remove_root(program):
     _require_first_removal(program)
-    _remove(program, *_choose_root(program))
+    root = _choose_root(program)
+    if program.orphaned:
+        _flush_changed_lists(program)
+    _remove(program, *root)
 
 
 def join_customers(program):
@@ -318,6 +318,15 @@ def _edited_lines(program, order_id, *, keeps_ids):
 def _require_first_removal(program):
     """With one removal that no savepoint rolls back, exception 1 allows only one other result."""
     require(not program.removed_root and not program.is_in_savepoint)
+
+
+def _flush_changed_lists(program):
+    """By exception 4, the listeners differ if one flush changes a list and deletes its parent."""
+    has_new_lines = program.rows["lines"].keys() - INITIAL_ROWS["lines"].keys()
+    if program.style.has_passive_deletes and (has_new_lines or program.orphaned):
+        require(program.autoflushes)
+        program.write("session.query(Note).count()")
+        program.note_query()
 
 
 def _remove(program, name, table, root_id):

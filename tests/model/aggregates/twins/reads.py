@@ -81,14 +81,14 @@ def find_subclass(program):
 
 
 def count_subclass(program):
-    require(program.style.inheritance)
-    base_name = program.choose(list(SUBCLASSES))
-    table = f"{base_name.lower()}s"
-    key = f"{SUBCLASSES[base_name]}.id"
-    query = program.choose(
-        [f"sa.select(sa.func.count({key}))", f"sa.select(sa.func.count()).where({key} > 0)"]
-    )
-    _see_query(program, query, lambda rows: sum(map(is_of_subclass, rows[table])), table)
+    forms = ["sa.select(sa.func.count({}.id))", "sa.select(sa.func.count()).select_from({})"]
+    _count_subclass(program, program.choose(forms))
+
+
+def count_subclass_by_condition(program):
+    # With a single table, SQLAlchemy 2.0 would count the rows of the base class too.
+    require(program.style.inheritance == "joined")
+    _count_subclass(program, "sa.select(sa.func.count()).where({}.id > 0)")
 
 
 def count(program):
@@ -142,8 +142,21 @@ FILTERABLE_READS = {
     count: 4,
     total: 2,
 }
-READS = FILTERABLE_READS | {count_grandchildren: 1, exists: 1, raw_sql: 3}
+READS = FILTERABLE_READS | {
+    count_grandchildren: 1,
+    count_subclass_by_condition: 3,
+    exists: 1,
+    raw_sql: 3,
+}
 READS_AND_FLUSH = READS | {flush: 2}
+
+
+def _count_subclass(program, form):
+    require(program.style.inheritance)
+    base_name = program.choose(list(SUBCLASSES))
+    table = f"{base_name.lower()}s"
+    query = form.format(SUBCLASSES[base_name])
+    _see_query(program, query, lambda rows: sum(map(is_of_subclass, rows[table])), table)
 
 
 def _find(program, name, table):
