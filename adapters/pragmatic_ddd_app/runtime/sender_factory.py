@@ -68,5 +68,6 @@ class SenderFactory:
             _collaborators=EagerCollaborators(
                 bulk_size=BULK_SIZE,
                 relay_progress=None if running_relay is None else self._relay_progress,
+                has_head_start=store.internals.has_head_start,
             ),
         )

@@ -82,6 +82,7 @@ class StoreInternals:
     """The value of ``store.internals``. It implements the core's ``IStoreInternals``.
 
     Attributes:
+        has_head_start: Whether small commits pass the bulks that wait for a relay.
         transactions: The store's own short transactions.
         limited_transactions: The same with the default store timeout, so that a dead connection
             cannot stop a connector's confirmation forever.
@@ -96,6 +97,7 @@ class StoreInternals:
         engine = store.engine
         table = store.table
         self._store = store
+        self.has_head_start = head_start_seconds > 0
         self.dialect = outbox_dialect(table, engine.dialect, head_start_seconds)
         self.inserter: IInserter = Inserter(
             table,

@@ -1,5 +1,6 @@
 """Shows the eager publisher whether the relay of its process keeps up, and when it has finished."""
 
+import datetime as dt
 import math
 import time
 
@@ -8,19 +9,22 @@ import attrs
 _POLL_SECONDS = 0.005
 # Long enough for the full batches of a burst. A relay that needs longer has a backlog, or hangs.
 _MAX_BUSY_SECONDS = 5.0
+_POLL_AFTER_BURST = dt.timedelta(seconds=1)
 
 
 @attrs.define(eq=False)
 class RelayProgress:
-    """Written by the relay and read by any thread. It has no lock, because of signal handlers.
+    """Shared by the relay and the eager publisher. It has no lock, because of signal handlers.
 
     Attributes:
         drained_at: The monotonic time at the start of the last round that found nothing to send.
         is_stopping: Whether the relay was asked to stop.
+        polls_until: The monotonic time until which the eager publisher needs frequent rounds.
     """
 
     drained_at: float = -math.inf
     is_stopping: bool = False
+    polls_until: float = -math.inf
     # When the first round began that has not yet been followed by a batch with capacity to spare.
     _busy_since: float = attrs.field(default=math.inf, init=False)
 
@@ -40,6 +44,10 @@ class RelayProgress:
     def is_keeping_up(self) -> bool:
         """Return whether the relay can be expected to send a new message promptly."""
         return not self.is_stopping and time.monotonic() - self._busy_since < _MAX_BUSY_SECONDS
+
+    def limit_delay(self, delay: dt.timedelta) -> dt.timedelta:
+        """Shorten the delay after a burst, whose rows another process may block for a moment."""
+        return min(delay, _POLL_AFTER_BURST) if time.monotonic() < self.polls_until else delay
 
     def wait_until_drained(self, since: float, deadline: float) -> bool:
         """Wait for a round that begins at ``since`` or later, and finds nothing to send.

@@ -36,6 +36,10 @@ class RelayHandover:
             self._overlapped_at = now
         self._handed_over_at = now
 
+    def record_burst(self) -> None:
+        """Let the relay try blocked rows as often, and for as long, as a lane would have."""
+        self.relay.polls_until = time.monotonic() + self.grace.total_seconds()
+
     def record_unclaimed_rows(self) -> None:
         """Record that queued rows need a claim, which fails while the relay has earlier ones."""
         if self._is_recent(self._handed_over_at):

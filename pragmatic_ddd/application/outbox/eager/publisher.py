@@ -92,10 +92,13 @@ class EagerCollaborators:
     Attributes:
         bulk_size: A commit with this many messages is a bulk, which must not delay other commits.
         relay_progress: That of the relay in this process, which can then take bulks and bursts.
+        has_head_start: Whether the store lets small commits pass a bulk that the relay is sending.
+            Otherwise a burst stays with the eager publisher.
     """
 
     bulk_size: int = sys.maxsize
     relay_progress: RelayProgress | None = None
+    has_head_start: bool = False
 
 
 def _no_relay() -> None: ...
@@ -278,7 +281,8 @@ class EagerOutboxPublisher:
             return True
         # With a worker for each lane, nothing waits for long, and the queue's lock is not needed.
         return (
-            self._queue.lane_count > self.pool.workers
+            self._collaborators.has_head_start
+            and self._queue.lane_count > self.pool.workers
             and self._queue.has_ready_messages(bulk_size)
             and self._handover.relay.is_keeping_up()
         )
@@ -300,6 +304,7 @@ class EagerOutboxPublisher:
             if is_bulk:
                 self._wake_relay()  # not counted, because the metric would report an overload
             else:
+                handover.record_burst()
                 self._leave_to_relay(len(stored))
             return
         if handover is not None and any(message.claim is None for message in stored):

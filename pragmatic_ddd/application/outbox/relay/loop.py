@@ -334,6 +334,7 @@ class OutboxRelay:
             self._collaborators.progress.begin_round()
             try:
                 delay = self._round(follows_error=errors.in_a_row > 0)
+                delay = self._collaborators.progress.limit_delay(delay)
                 errors.reset()
                 self._heartbeat.round_ended()
             except BaseException as error:  # the thread's outermost frame

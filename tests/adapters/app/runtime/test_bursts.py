@@ -2,19 +2,24 @@
 
 import concurrent.futures
 import contextlib
+import datetime as dt
 import threading
+import time
 
 import pytest
+import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox import relay_progress
 from pragmatic_ddd.application.outbox.config import BULK_SIZE
-from pragmatic_ddd.application.outbox.eager.publisher import EagerWorker
+from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher, EagerWorker
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import PublishPath
 from pragmatic_ddd_local import CountingMetrics
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, make_sqlite_safe, outbox_table
 from tests.adapters.app.runtime.test_bulks import HeldBroker, bulk, commit, eager_of
 from tests.adapters.sqlalchemy.durable.service import (
+    HOUR,
     PATIENCE,
     Step,
     an_app,
@@ -41,6 +46,7 @@ def workers_may_send(monkeypatch):
 
     monkeypatch.setattr(EagerWorker, "_deliver", deliver_when_allowed)
     monkeypatch.setattr(relay_progress, "_MAX_BUSY_SECONDS", PATIENCE.total_seconds())
+    monkeypatch.setattr(relay_progress, "_POLL_AFTER_BURST", HOUR)
     return may_send
 
 
@@ -205,6 +211,42 @@ def test_a_commit_from_a_pile_still_passes_a_bulk(service, database, monkeypatch
     (claimed,) = service.store.claim_pending(batch_size=1, lease=PATIENCE)
     monkeypatch.undo()  # the shutdown must be able to wake the relay
     assert claimed.message.aggregate_id == "during"
+
+
+def test_a_store_in_which_it_could_not_pass_a_bulk_keeps_the_eager_path(
+    new_engine, metrics, workers_may_send
+):
+    engine = new_engine()
+    make_sqlite_safe(engine)
+    store = SqlAlchemyOutboxStore(engine, outbox_table(sa.MetaData()))
+    app = an_app(engine, SETTINGS, store=store, metrics=metrics)
+    app.subscriber("ship", event_type=Step)(lambda _: None)
+
+    with contextlib.closing(store), running(app, workers_may_send):
+        pile_up(app)
+        commit(app, "during")
+
+    assert metrics.count("published", path=PublishPath.EAGER) == BULK_SIZE + 2
+
+
+def test_the_relay_polls_for_a_commit_that_another_process_blocks(service, database, monkeypatch):
+    monkeypatch.setattr(relay_progress, "_POLL_AFTER_BURST", dt.timedelta(milliseconds=50))
+    pile_up(service)
+    progress = service.outbox.eager.senders.relay._collaborators.progress
+    with monkeypatch.context() as other_process:
+        other_process.setattr(EagerOutboxPublisher, "announce", lambda *_: None)
+        other_process.setattr(EagerOutboxPublisher, "reserve", lambda *_: None)
+        commit(service, "shared")
+    (held,) = service.store.claim_pending(batch_size=1, lease=HOUR)
+    commit(service, "shared")
+    assert progress.wait_until_drained(
+        time.monotonic(), time.monotonic() + PATIENCE.total_seconds()
+    )
+
+    with database.begin() as connection:
+        connection.execute(sa.text(f"DELETE FROM outbox_message WHERE id = {held.id}"))
+
+    eventually(lambda: sent(database) == ["shared"])
 
 
 def fail_every_round(relay, monkeypatch, _may_continue):
