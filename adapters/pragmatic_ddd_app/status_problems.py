@@ -143,8 +143,8 @@ def _of_subscribers(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusP
 
 def _falling_behind(subscribers: Sequence[SubscriberStatus]) -> Iterator[StatusProblem]:
     behind = [status for status in subscribers if status.is_falling_behind]
-    busy = [status for status in behind if not status.is_throttled]
-    throttled = [status for status in behind if status.is_throttled]
+    busy = [status for status in behind if not status.has_rate_limit]
+    throttled = [status for status in behind if status.has_rate_limit]
     for affected, advice in (
         (busy, "Raise `concurrency` or `batch_size`, or run more workers."),
         (throttled, "Raise `rate_limit`, or `concurrency` if the calls stay below that limit."),

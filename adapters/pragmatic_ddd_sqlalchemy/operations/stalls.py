@@ -50,8 +50,17 @@ class StallCheck:
         delivery = self.sql.tables.deliveries.c
         # The event of a long call is old because it is running, not because it waits.
         running = [aggregate.queue_key for aggregate in self.held if _is_long_call(aggregate)]
+        # A retry claims its successors too, although it still blocks them.
+        earlier = self.sql.tables.deliveries.alias("earlier").c
+        retry = sa.select(earlier.id).where(
+            earlier.queue_key == delivery.queue_key,
+            earlier.seq < delivery.seq,
+            earlier.status == DeliveryStatus.RETRYING.value,
+        )
         return self._has_overdue(
-            delivery.queue_key.not_in(running), delivery.event_type.not_in(list(withdrawn))
+            delivery.queue_key.not_in(running),
+            delivery.event_type.not_in(list(withdrawn)),
+            ~_has_row(retry),
         )
 
     def waits_for_outbox(self, outbox_age: dt.timedelta) -> bool:

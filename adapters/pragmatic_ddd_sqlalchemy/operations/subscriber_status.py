@@ -24,7 +24,7 @@ from pragmatic_ddd_sqlalchemy.durable.tables import (
     read_model_table,
 )
 from pragmatic_ddd_sqlalchemy.operations.held_aggregates import HeldAggregate, held_aggregates
-from pragmatic_ddd_sqlalchemy.operations.stalls import StallCheck
+from pragmatic_ddd_sqlalchemy.operations.stalls import STALLED_AFTER, StallCheck
 from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, recent_rate, unsent_by_name
 from pragmatic_ddd_sqlalchemy.operations.throttling import is_waiting_for_turn, last_turns
 from pragmatic_ddd_sqlalchemy.read_models.states import (
@@ -70,6 +70,7 @@ class SubscriberStatus(SubscriberBacklog):
         is_falling_behind: Whether it has a worker and has not stalled, but a due event has waited
             for five minutes. A delay, a backoff, a dependency, a blocked aggregate and a read
             model's past events do not count.
+        has_rate_limit: Whether it is throttled, or has taken a turn within five minutes.
     """
 
     handled_per_second: float
@@ -88,6 +89,7 @@ class SubscriberStatus(SubscriberBacklog):
     is_stalled: bool = False
     waits_for_outbox: bool = False
     is_falling_behind: bool = False
+    has_rate_limit: bool = False
 
     @has_worker.default
     def _is_served(self) -> bool:
@@ -236,6 +238,8 @@ def subscriber_statuses(
             is_stalled = stall_check.is_stalled(
                 pending_age=pending_age, has_rate_limit=backlog.name in turns
             )
+            last_turn = turns.get(backlog.name)
+            has_recent_turn = last_turn is not None and group.now - last_turn < STALLED_AFTER
             status = SubscriberStatus(
                 **attrs.asdict(adjusted),
                 read_model=read_model,
@@ -247,6 +251,7 @@ def subscriber_statuses(
                 held=tuple(held[:limit]),
                 held_aggregates=len(held),
                 is_throttled=is_throttled,
+                has_rate_limit=is_throttled or has_recent_turn,
                 in_outbox=sum(rows.total for rows in in_outbox),
                 oldest_in_outbox_age=group.now - first_stored_at,
                 has_worker=_has_worker(dict(ages), held),

@@ -75,6 +75,15 @@ def schema_check(call):
     return report["checks"][0] | {"notes": notes}
 
 
+def test_a_small_table_with_a_wide_range_of_ids_needs_no_index(engine, store):
+    with engine.begin() as connection:
+        assert aggregate_index.needs_aggregate_index(store.table, connection)
+        kept = store.table.c.message_id.in_(["a-1", "a-6"])
+        connection.execute(store.table.delete().where(~kept))
+
+        assert not aggregate_index.needs_aggregate_index(store.table, connection)
+
+
 def test_a_service_adds_the_index_only_on_request(engine):
     metadata = sa.MetaData()
     define_tables(metadata)

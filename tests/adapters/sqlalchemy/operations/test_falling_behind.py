@@ -102,6 +102,19 @@ def test_the_warning_names_the_rate_limit(new_engine, database, rate_limits, cli
         assert cli(*status).code == 0
 
 
+@pytest.mark.parametrize(("minutes", "advice"), [(1, "rate_limit"), (6, "concurrency")])
+def test_it_names_a_recently_used_limit_during_a_call(shop, rate_limits, cli, minutes, advice):
+    turn = {"consumer_group": shop.store.group, "subscriber": "ship"}
+    turn["last_turn_at"] = dt.datetime.now(dt.UTC) - minutes * A_MINUTE
+    with shop.engine.begin() as connection:
+        connection.execute(rate_limits.insert().values(turn))
+    shop.store.store(events("a1 a2"))
+    claim(shop.store)
+    age_unfinished(shop.engine)
+
+    assert f"{WARNING} Raise `{advice}`" in cli("status --database", shop.url).out
+
+
 @on_every_database
 def test_an_event_counts_five_minutes_after_its_delay(shop):
     shop.store.store(events("a1"))
@@ -127,6 +140,19 @@ def test_a_blocked_aggregate_does_not_count(shop, result):
 
     age_unfinished(shop.engine)
     assert is_behind(shop)
+
+
+@on_every_database
+def test_it_does_not_count_while_its_retry_is_running(shop):
+    shop.fail("a1 a2 a3", RETRY)
+    age_unfinished(shop.engine)
+    just_now = dt.datetime.now(dt.UTC) - A_MINUTE
+    change(shop.engine, TABLES.deliveries, due_at=just_now)
+    change(shop.engine, TABLES.queues, due_at=just_now)
+
+    assert claim(shop.store)
+
+    assert not is_behind(shop)
 
 
 def test_a_retry_counts_five_minutes_after_its_backoff(shop):
