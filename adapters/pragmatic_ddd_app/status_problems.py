@@ -61,7 +61,8 @@ def find_problems(
         failing-subscribers, blocked-subscribers, unserved-subscribers, paused-subscribers: A
             subscriber has that ``activity``.
         falling-behind: A subscriber works, but a due event has waited for 5 minutes. Delays,
-            backoffs and blocked aggregates do not count. This is always only a warning.
+            backoffs, dependencies and blocked aggregates do not count. This is always only a
+            warning.
         overdue-timers: A timer is overdue. For a minute, this is only a warning.
         stranded-work: The code has left work behind, for example after a rename, and no other
             process serves it. Only ``status --app`` detects this.
