@@ -74,9 +74,14 @@ class UnaddedChildren:
             left_out = self._lists.setdefault((parent, relationship), _LeftOut(parent.obj()))
             left_out.children[child] = child.obj()
 
-    def begin_explicit_flush(self) -> None:
-        """Forget the children that have been added, and make the flush reconsider the others."""
+    def begin_flush(self, *, is_autoflush: bool) -> None:
+        """Let an explicit flush forget the children that were added, and reconsider the others."""
         for (parent, relationship), left_out in list(self._lists.items()):
+            if parent.persistent and any(child.pending for child in left_out.children):
+                # The flush then drops the entry from ``show_in``, which would repeat the new row.
+                attributes.flag_dirty(left_out.parent)
+            if is_autoflush:
+                continue
             if not any(child.transient for child in left_out.children):
                 del self._lists[parent, relationship]
             elif parent.persistent:

@@ -165,3 +165,17 @@ def test_a_child_that_is_added_by_its_key_cannot_be_appended_twice(library):
 
         with pytest.raises(UnitOfWorkError, match="lists the same Book 2 times"):
             work.commit()
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+def test_a_child_that_is_added_after_another_list_was_loaded_is_listed_once(library, flushes):
+    with library.command() as work:
+        first = work.get(Shelf, 1)
+        second = work.get(Shelf, 2)
+        book = Book(id=13, shelf=first)
+        assert len(second.books) == 1
+        work.session.add(book)
+        if flushes:
+            work.session.flush()
+
+        assert [listed.id for listed in first.books] == [11, 12, 13]
