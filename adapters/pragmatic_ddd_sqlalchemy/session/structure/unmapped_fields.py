@@ -240,7 +240,7 @@ def _children(parent: Mapper[Any]) -> Iterator[Mapper[Any]]:
         if parent.configured:
             if holds_children(relationship):
                 yield relationship.mapper
-        elif target := _target(relationship):
+        elif target := declared_target(relationship):
             options = {"viewonly": relationship.viewonly, "info": relationship.info}
             if _may_own(target, options) and (
                 relationship.cascade.delete or _refers_to(target, parent)
@@ -256,12 +256,12 @@ def _future_backrefs(mapper: Mapper[Any]) -> Iterator[tuple[str, Mapper[Any], di
     for other in registry_mappers(mapper):
         for relationship in () if other.configured else declared_relationships(other):
             backref = relationship.backref
-            if backref and (target := _target(relationship)) and mapper.isa(target):
+            if backref and (target := declared_target(relationship)) and mapper.isa(target):
                 name, options = (backref, {}) if isinstance(backref, str) else backref
                 yield name, other, options
 
 
-def _target(relationship: Relationship) -> Mapper[Any] | None:
+def declared_target(relationship: Relationship) -> Mapper[Any] | None:
     """Resolve a relationship's target. Reading its ``mapper`` would configure all mappers."""
     target: Any = relationship.argument  # a name, a class, a mapper, an alias or a function
     if isinstance(target, str):

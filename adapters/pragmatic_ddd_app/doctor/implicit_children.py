@@ -1,0 +1,74 @@
+"""Notes the relationships that an invariant makes part of an aggregate, perhaps unintentionally."""
+
+import logging
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from sqlalchemy.orm import Mapper
+
+from pragmatic_ddd.domain.invariants import invariants_of
+from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import Note
+from pragmatic_ddd_sqlalchemy.session.structure.children import (
+    CHILD,
+    Relationship,
+    declared_relationships,
+    holds_children,
+    registry_mappers,
+)
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import declared_target
+
+_logger = logging.getLogger(__name__)
+
+
+def implicit_child_notes(roots: Iterable[Mapper[Any]]) -> Iterator[Note]:
+    """Name each relationship to children that has no delete cascade and no explicit choice."""
+    named: set[Relationship] = set()  # a subclass inherits invariants and relationships
+    for root in roots:
+        if not invariants_of(root.class_) or not _try_to_configure(root):
+            continue
+        implicit = [
+            relationship
+            for relationship in _child_relationships(root)
+            if not (relationship.cascade.delete or CHILD in relationship.info)
+            and relationship not in named
+        ]
+        named.update(implicit)
+        if implicit:
+            yield Note(
+                f"{root.class_.__name__} has an invariant, so its aggregate includes these "
+                f"relationships without a delete cascade: {', '.join(map(str, implicit))}; "
+                "its commits can load all their rows, and concurrent inserts conflict",
+                f'pass info={{"{CHILD}": False}} to each relationship that no invariant reads, '
+                f'and info={{"{CHILD}": True}} to the others',
+            )
+
+
+def _child_relationships(root: Mapper[Any]) -> list[Relationship]:
+    """Return the relationships to a root's children, at any depth."""
+    found: dict[Relationship, None] = {}
+    pending = list(root.self_and_descendants)
+    while pending:
+        for relationship in filter(holds_children, pending.pop(0).relationships):
+            if relationship not in found:
+                found[relationship] = None
+                pending += relationship.mapper.self_and_descendants
+    return list(found)
+
+
+def _try_to_configure(root: Mapper[Any]) -> bool:
+    """Have SQLAlchemy add the backrefs and find each relationship's direction, if it can."""
+    relationships = [
+        relationship
+        for mapper in registry_mappers(root)
+        if not mapper.configured
+        for relationship in declared_relationships(mapper)
+    ]
+    # Configuring before a related model is imported would break the mapping permanently.
+    if not all(map(declared_target, relationships)):
+        return False
+    try:
+        root.registry.configure(cascade=True)
+    except Exception:  # a listener can raise anything, and a note must not fail the check
+        _logger.debug("cannot configure the mapper of %s", root.class_.__name__, exc_info=True)
+        return False
+    return True
