@@ -85,6 +85,11 @@ class _AwaitingRepository:
 class AsyncRepository(Generic[AggregateT]):
     """``Repository`` for an ``AsyncSession``, with the errors of ``IRepository``.
 
+    Subclass it to add queries, or use it as it is::
+
+        async def find_order(order_id: int, session: AsyncSession) -> Order | None:
+            return await AsyncRepository(Order, session).find_by_id(order_id)
+
     Attributes:
         session: The session, for the queries of a subclass.
     """

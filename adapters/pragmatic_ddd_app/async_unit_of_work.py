@@ -27,8 +27,17 @@ _COMMIT_WAIT_SECONDS = 1.0
 class AsyncUnitOfWork:
     """One transaction on one ``AsyncSession``, with the methods and errors of ``IUnitOfWork``.
 
-    Use it in ``async with``, which rolls back unless it was committed, and closes the session. If
-    the task is cancelled, either the change and its events are committed, or neither is.
+    With an ``AsyncEngine``, a command or a subscriber takes it as a parameter::
+
+        async def pay_order(order_id: int, work: AsyncUnitOfWork) -> None:
+            order = await work.get(Order, order_id)
+            order.pay()
+
+        await app.execute(pay_order, 1)
+
+    Elsewhere, use ``async with app.unit_of_work()``, which rolls back unless it was committed, and
+    closes the session. If the task is cancelled, either the change and its events are committed, or
+    neither is.
 
     Attributes:
         session: The session, for custom queries. Do not commit it directly.
@@ -78,8 +87,9 @@ class AsyncUnitOfWork:
     async def commit(self) -> None:
         """Store the changes and their events in one transaction.
 
-        A cancellation lets a ``COMMIT`` that has been sent finish, for up to a second. Otherwise
-        its events would stay claimed by this process until their grace period ends.
+        Notes:
+            A cancellation lets a ``COMMIT`` that has been sent finish, for up to a second.
+            Otherwise its events would stay claimed by this process until their grace period ends.
         """
         await self._run_commit(self._work.commit)
 

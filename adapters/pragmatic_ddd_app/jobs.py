@@ -33,13 +33,16 @@ def enqueue(
 ) -> str:
     """Add a job to the session's transaction. It runs if and only if the session commits.
 
+    Call it in the command that makes the job necessary::
+
+        def pay_order(order_id: int, work: IUnitOfWork) -> None:
+            work.get(Order, order_id).pay()
+            enqueue(work, SendReceipt(order_id=order_id))
+
+        app.execute(pay_order, 1)
+
     With ``after`` or ``at``, it replaces the scheduled job with the same name and key, if any.
     A job without a key replaces nothing.
-
-    A job without a key has a generated ``aggregate_id``, which ``cancel_job`` accepts. A copy that
-    is scheduled while the original waits gets another key. A copy without a delay shares the key,
-    so a failure of the original blocks it. If a handler enqueues its own job again, that job keeps
-    only the propagated headers.
 
     Args:
         session: A session, which may be async or scoped, or a unit of work. No statement is sent
@@ -62,6 +65,12 @@ def enqueue(
         UnitOfWorkError: The session has no outbox.
         ValueError: ``at`` has no time zone, the job is due in more than 100 years, or a header is
             invalid.
+
+    Notes:
+        A job without a key has a generated ``aggregate_id``, which ``cancel_job`` accepts. A copy
+        that is scheduled while the original waits gets another key. A copy without a delay shares
+        the key, so a failure of the original blocks it. If a handler enqueues its own job again,
+        that job keeps only the propagated headers.
     """
     sync_session = sync_session_of(session)
     _check_job(job)
@@ -97,6 +106,11 @@ def enqueue(
 
 def cancel_job(session: SessionOrUnitOfWork, job_class: type[Job], key: AnyId) -> None:
     """Cancel a job that was enqueued with ``after`` or ``at``, once the session commits.
+
+    Name the job by its class and its key::
+
+        enqueue(work, SendReceipt(aggregate_id="1", order_id=1), after=timedelta(hours=1))
+        cancel_job(work, SendReceipt, "1")
 
     It has no effect if there is no such job, or if the job was due and has entered the outbox.
 

@@ -28,12 +28,16 @@ def record_event(
 ) -> None:
     """Raise an event about any mapped object. It is stored if and only if the session commits.
 
+    Use it for an existing model that is not an ``AggregateRoot``::
+
+        def change_email(customer_id: int, email: str, session: orm.Session) -> None:
+            customer = session.get_one(Customer, customer_id)
+            customer.email = email
+            record_event(session, customer, EmailChanged(aggregate_id=customer.id))
+
     The object's events keep their commit order if each transaction updates or deletes its row or
     locks it ``FOR UPDATE``, or if the transactions do not overlap. The aggregate's name is the
     class attribute ``aggregate_name``, or else the table's name.
-
-    The event follows only its transaction or savepoint. A rollback discards it even if the object
-    is new, and ``expire``, ``refresh`` and ``expunge`` keep it.
 
     Args:
         session: A session, which may be async or scoped, or a unit of work. No statement is sent
@@ -52,6 +56,10 @@ def record_event(
         UnitOfWorkError: The session has no outbox, the object's key is not set yet, or the object
             is saved in another transaction.
         ValueError: A header is invalid.
+
+    Notes:
+        The event follows only its transaction or savepoint. A rollback discards it even if the
+        object is new, and ``expire``, ``refresh`` and ``expunge`` keep it.
     """
     sync_session = sync_session_of(session)
     state = sa.inspect(instance, raiseerr=False)

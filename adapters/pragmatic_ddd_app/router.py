@@ -67,35 +67,17 @@ class DeclaresSubscribers(ABC):
     ) -> Callable[[HandlerT], HandlerT]:
         """Return a decorator that subscribes a function, and returns it unchanged.
 
+        The annotation of the first parameter selects the events or jobs::
+
+            @router.subscriber("warehouse", concurrency=4, retry=Retry(attempts=5))
+            def pack(event: OrderPaid, work: IUnitOfWork) -> None:
+                order = work.get(Order, event.aggregate_id)
+                print("packing an order of", order.total)
+
         A plain ``def`` runs in a thread, and an ``async def`` on the application's event loop. The
         first parameter receives the event. Each further one without a default receives what its
         annotation names: a session, a unit of work, the ``MessageContext``, or a service from the
         application's container.
-
-        An attempt fails if the handler or its condition raises anything, even ``SystemExit``, or if
-        the handler returns a future or a generator. Each attempt has a new ``contextvars`` context.
-        Two subscribers of one event cannot name different topics.
-
-        A name has at most 200 characters. ``concurrency`` and ``batch_size`` are at most 1,000,
-        ``delay`` 3,650 days, and ``timeout`` 30 days. A batch ends at about 8 MiB of payloads.
-        ``RetryLater`` splits it as a failure does, so prefer ``rate_limit`` or ``pause_on``.
-
-        With ``allow_commit``, the database transaction continues after ``commit()``:
-
-        - Locks stay held. On PostgreSQL, ``SET LOCAL`` stays in effect, and ``now()`` keeps
-          returning the transaction's start.
-        - Broken rules, deferred events and deferred constraints are evaluated when the handler
-          returns.
-        - SQLAlchemy calls commit listeners for savepoints too. One that must wait for the real
-          commit should return early if ``session.in_nested_transaction()``.
-        - On MySQL and MariaDB, ``READ COMMITTED`` replaces the default isolation level, so that
-          later reads are fresh. A level that you set on the engine or the server still applies.
-        - ``session.close()``, or a commit of the session's connection, fails the attempt.
-        - After a ``commit()`` or ``rollback()`` inside ``with session.begin_nested()``, a
-          ``rollback()`` before the next ``commit()`` fails the attempt.
-
-        If a service has an async factory in punq, the library awaits its coroutine, unless the
-        parameter's annotation is awaitable. Such a factory cannot be a singleton.
 
         Args:
             name: The subscriber's name, unique for each event. It is stored with an inbox or
@@ -133,6 +115,32 @@ class DeclaresSubscribers(ABC):
         Raises:
             SubscriptionError: The handler does not fit the arguments, its event is not in
                 ``events``, the name is taken, or the application is running.
+
+        Notes:
+            An attempt fails if the handler or its condition raises anything, even ``SystemExit``,
+            or if the handler returns a future or a generator. Each attempt has a new
+            ``contextvars`` context. Two subscribers of one event cannot name different topics.
+
+            A name has at most 200 characters. ``concurrency`` and ``batch_size`` are at most 1,000,
+            ``delay`` 3,650 days, and ``timeout`` 30 days. A batch ends at about 8 MiB of payloads.
+            ``RetryLater`` splits it as a failure does, so prefer ``rate_limit`` or ``pause_on``.
+
+            With ``allow_commit``, the database transaction continues after ``commit()``:
+
+            - Locks stay held. On PostgreSQL, ``SET LOCAL`` stays in effect, and ``now()`` keeps
+              returning the transaction's start.
+            - Broken rules, deferred events and deferred constraints are evaluated when the handler
+              returns.
+            - SQLAlchemy calls commit listeners for savepoints too. One that must wait for the real
+              commit should return early if ``session.in_nested_transaction()``.
+            - On MySQL and MariaDB, ``READ COMMITTED`` replaces the default isolation level, so that
+              later reads are fresh. A level that you set on the engine or the server still applies.
+            - ``session.close()``, or a commit of the session's connection, fails the attempt.
+            - After a ``commit()`` or ``rollback()`` inside ``with session.begin_nested()``, a
+              ``rollback()`` before the next ``commit()`` fails the attempt.
+
+            If a service has an async factory in punq, the library awaits its coroutine, unless the
+            parameter's annotation is awaitable. Such a factory cannot be a singleton.
         """
         subscription = functools.partial(
             Subscription,
@@ -173,12 +181,16 @@ class DeclaresSubscribers(ABC):
     ) -> Callable[[HandlerT], HandlerT]:
         """Return a decorator for a subscriber that starts from this service's first event.
 
-        It needs ``Application(durable=True, archive=True)``. The handler gets each event once, in
-        order for each aggregate, but in no order between aggregates. It must take a session, and
-        cannot raise events, set timers or broadcast.
+        It fills tables that can be emptied and rebuilt from the archived events::
 
-        An existing subscriber that becomes a read model under the same name keeps its rows, and
-        continues with new events. Its first rebuild needs ``--partial``.
+            @router.read_model("sales", tables=[Sale])
+            def record_sale(event: OrderPaid, session: orm.Session) -> None:
+                session.add(Sale(order_id=event.aggregate_id, total=event.total))
+
+        It needs ``Application.service(..., archive=True)``, or both ``durable`` and ``archive`` in
+        the plain constructor. The handler gets each event once, in order for each aggregate, but in
+        no order between aggregates. It must take a session, and cannot raise events, set timers or
+        broadcast.
 
         Args:
             name: The read model's name. Several handlers may share it.
@@ -194,6 +206,10 @@ class DeclaresSubscribers(ABC):
         Raises:
             SubscriptionError: As for ``subscriber``, or the events come from another service, or a
                 table belongs to an aggregate, to the library or to another read model.
+
+        Notes:
+            An existing subscriber that becomes a read model under the same name keeps its rows, and
+            continues with new events. Its first rebuild needs ``--partial``.
         """
         subscription = functools.partial(
             Subscription,
@@ -243,6 +259,10 @@ class DeclaresSubscribers(ABC):
     ) -> None:
         """Add a saga with options, instead of listing it in ``sagas``.
 
+        For example::
+
+            router.saga(Fulfillment, concurrency=4)
+
         Args:
             saga: A mapped subclass of ``Saga``. It runs as a durable subscriber with its name.
             topic: As for ``subscriber``, or a mapping from event classes to their topics. There,
@@ -270,16 +290,13 @@ class DeclaresSubscribers(ABC):
     ) -> None:
         """Run a job on a schedule, one tick at a time, however many processes run.
 
-        A tick waits for a running one, and replaces one that is waiting or has failed. It needs
-        ``durable=True``, the ``cron`` extra, and a process with the ``relay`` role. A router's
-        schedules are checked by the application that takes it.
+        The job needs a subscriber, like any other::
 
-        The expression can also be ``@hourly``, ``@daily``, ``@midnight``, ``@weekly`` (on Sunday),
-        ``@monthly``, ``@yearly`` or ``@annually``. A range may end on Sunday, as in ``SAT-SUN``,
-        but no other range may wrap around. Quartz's ``?`` means any day, and needs named weekdays.
+            router.cron("clean-up", "0 3 * * *", CleanUp(days=30))  # at 03:00 UTC
 
-        The rules of ``Application.recurring`` for ids and operators apply too. The job's subscriber
-        claims no work in advance, so give bulk jobs another subscriber and class.
+        A tick waits for a running one, and replaces one that is waiting or has failed. It needs the
+        ``cron`` extra, a process with the ``relay`` role, and ``durable=True``, which
+        ``Application.service`` sets.
 
         Args:
             name: A stable name, such as ``clean-up``. It is also the job's key.
@@ -293,6 +310,17 @@ class DeclaresSubscribers(ABC):
                 field such as ``event_id``, or the application is running.
             EventSerializationError: The job cannot be serialized.
             SubscriptionError: Its subscriber has ``ordered=False``, a condition or a watermark.
+
+        Notes:
+            The expression can also be ``@hourly``, ``@daily``, ``@midnight``, ``@weekly`` (on
+            Sunday), ``@monthly``, ``@yearly`` or ``@annually``. A range may end on Sunday, as in
+            ``SAT-SUN``, but no other range may wrap around. Quartz's ``?`` means any day, and needs
+            named weekdays.
+
+            The rules of ``Application.recurring`` for ids and operators apply too. The job's
+            subscriber claims no work in advance, so give bulk jobs another subscriber and class.
+
+            A router's schedules are checked by the application that takes it.
         """
         if self.is_running:
             raise ConfigurationError([f"cron job {name!r}: declare it before the start"])
@@ -301,6 +329,16 @@ class DeclaresSubscribers(ABC):
 
 class Router(DeclaresSubscribers):
     """A group of subscribers that needs no engine. Pass it to any number of applications.
+
+    Declare handlers on it, and list it in ``routers``::
+
+        router = Router()
+
+        @router.subscriber("warehouse")
+        def pack(event: OrderPaid) -> None:
+            print("packing order", event.aggregate_id)
+
+        app = Application.service("shop", engine, metadata=Base.metadata, routers=[router])
 
     Args:
         middleware: Runs around each of its subscribers, inside the application's middleware.

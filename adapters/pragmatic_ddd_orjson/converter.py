@@ -81,7 +81,14 @@ class TextFormat:
 
 
 class ValueCodecs(HookConverter):
-    """A strict, thread-safe cattrs converter.
+    """Creates the codecs that convert value objects to and from JSON.
+
+    Pass a codec to ``ValueObjectType``::
+
+        values = ValueCodecs()
+        prices = sa.Column("prices", ValueObjectType(values.codec(list[Money])))
+
+    It is a strict, thread-safe cattrs converter.
 
     Args:
         text_formats: Formats for additional classes, such as a third-party ULID type.

@@ -1,14 +1,5 @@
 """An ``IRepository`` backed by a SQLAlchemy session.
 
-Subclass it to add queries::
-
-    class Orders(Repository[Order]):
-        def unpaid(self) -> Sequence[Order]:
-            return self.session.scalars(sa.select(Order).where(Order.paid.is_(False))).all()
-
-    with units_of_work() as work:
-        orders = Orders(Order, work.session)
-
 The session's identity map ensures that it holds one instance per aggregate.
 """
 
@@ -49,9 +40,26 @@ _VERSION = "version"
 class Repository(Generic[AggregateT]):
     """Loads and saves the aggregates of one mapped class in a session's transaction.
 
-    Each write is flushed immediately, so a version conflict is raised by the call that causes it.
-    If the session has an outbox attached, its commit stores the events. Otherwise the events stay
-    on the aggregate and are never stored.
+    Subclass it to add queries. If the application's container has the class, a command can take it
+    as a parameter::
+
+        class Orders(Repository[Order]):
+            def __init__(self, session: orm.Session) -> None:
+                super().__init__(Order, session)
+
+            def unpaid(self) -> Sequence[Order]:
+                return self.session.scalars(sa.select(Order).filter_by(is_paid=False)).all()
+
+        def pay_all_orders(orders: Orders) -> None:
+            for order in orders.unpaid():
+                order.pay()
+
+        container.register(Orders)
+        app.execute(pay_all_orders)
+
+    Each write is flushed immediately, so the call that causes a version conflict raises
+    ``ConcurrencyError``. The session's commit stores the events. ``IRepository`` lists the errors
+    of each method.
 
     Attributes:
         aggregate_type: The aggregate class, mapped with ``version`` as its ``version_id_col``. If
@@ -60,6 +68,10 @@ class Repository(Generic[AggregateT]):
 
     Raises:
         TypeError: ``aggregate_type`` is not such a class, or ``session`` is not a session.
+
+    Notes:
+        If the session has no outbox attached, the events stay on the aggregate and are never
+        stored.
     """
 
     aggregate_type: type[AggregateT]
@@ -92,20 +104,24 @@ class Repository(Generic[AggregateT]):
             self.session.outbox_work.mutations.track_repository(self.session, self._mapper)
 
     def insert(self, aggregate: AggregateT) -> None:
+        """Write a new aggregate, as version 1."""
         check_type("aggregate", aggregate, self.aggregate_type)
         if not _is_new(aggregate):
             raise UnitOfWorkError(f"{_describe(aggregate)} is already stored: use update()")
         self._write(aggregate)
 
     def update(self, aggregate: AggregateT) -> None:
+        """Write a loaded aggregate and increment its version, even if nothing has changed."""
         self._check_loaded(aggregate)
         self._write(aggregate)
 
     def save(self, aggregate: AggregateT) -> None:
+        """Insert the aggregate if it is new, else update it."""
         check_type("aggregate", aggregate, self.aggregate_type)
         self._write(aggregate)
 
     def find_by_id(self, aggregate_id: object) -> AggregateT | None:
+        """Return the aggregate, or ``None`` if it does not exist."""
         if isinstance(self.session, OutboxSession):  # a hit in the identity map begins nothing
             self.session.outbox_work.mutations.hold_again()
         key = identity_of(self._mapper, aggregate_id, self.session)
@@ -113,6 +129,7 @@ class Repository(Generic[AggregateT]):
             return None if key is None else self.session.get(self.aggregate_type, key)
 
     def remove(self, aggregate: AggregateT) -> None:
+        """Delete a loaded aggregate, if the stored version is still the one that was loaded."""
         self._check_loaded(aggregate)
         with _errors_translated():
             self._attach(aggregate)
@@ -121,9 +138,11 @@ class Repository(Generic[AggregateT]):
             self.session.flush()
 
     def exists_by_id(self, aggregate_id: object) -> bool:
+        """Return whether the aggregate exists, without loading it."""
         return self.current_version(aggregate_id) is not None
 
     def current_version(self, aggregate_id: object) -> int | None:
+        """Return the stored version, or ``None`` if the aggregate does not exist."""
         key = key_values(self._mapper, aggregate_id, self.session)
         if key is None:
             return None

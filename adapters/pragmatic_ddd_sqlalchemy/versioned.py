@@ -22,18 +22,14 @@ class Versioned:
 
         class Order(Base, Versioned, AggregateRoot, name="shop.order"):
             __tablename__ = "orders"
-            id: Mapped[int] = mapped_column(primary_key=True)
+            id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+    Of two transactions that change the same aggregate, the second then fails, and
+    ``Application.execute`` retries it.
 
     It works with declarative, ``MappedAsDataclass``, Flask-SQLAlchemy and SQLModel classes, and
     leaves ``__mapper_args__`` to the class. Subclasses share the column of their mapped base. A
     class that declares ``version`` itself keeps its column.
-
-    Unless it declares a server default, the column gets a server default and a Python default of 1,
-    for existing rows and for inserts that bypass the ORM. A table without the server default needs
-    no migration.
-
-    A bulk update by primary key, ``session.execute(update(Order), rows)``, needs the current
-    ``version`` in every row. An UPDATE with a WHERE clause neither checks nor increments it.
 
     Attributes:
         version: 1 after the INSERT. SQLAlchemy increments it with every UPDATE.
@@ -41,6 +37,14 @@ class Versioned:
     Raises:
         TypeError: The class has another version column, inherits a table without one, or uses the
             attribute or the column ``version`` for other data.
+
+    Notes:
+        Unless it declares a server default, the column gets a server default and a Python default
+        of 1, for existing rows and for inserts that bypass the ORM. A table without the server
+        default needs no migration.
+
+        A bulk update by primary key, ``session.execute(update(Order), rows)``, needs the current
+        ``version`` in every row. An UPDATE with a WHERE clause neither checks nor increments it.
     """
 
     if TYPE_CHECKING:

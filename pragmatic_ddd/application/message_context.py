@@ -54,12 +54,11 @@ current_events: ContextVar[Sequence[DomainEvent]] = ContextVar("events", default
 class MessageContext:
     """The message that a subscriber is handling.
 
-    ``was_interrupted`` stays true after later failures and replays. A lost lease, an exhausted pool
-    and a cancellation other than by the timeout set it too. It is set for all events of an
-    interrupted batch, and for a cron tick or ``latest_only`` event that replaces an interrupted
-    one. It is not a lock: a process that stalls just before a call can still start that call,
-    without the flag, after another process has taken over. To test a handler, pass it
-    ``MessageContext(event=job, subscriber="import", was_interrupted=True)``.
+    A handler takes it as a further parameter::
+
+        @router.subscriber("warehouse")
+        def pack(event: OrderPaid, context: MessageContext) -> None:
+            print(context.attempt, context.correlation_id, context.headers.get("tenant"))
 
     Attributes:
         event: The event.
@@ -69,6 +68,14 @@ class MessageContext:
         attempt: The number of this attempt, from 1. On a broker, it restarts in a new process.
         was_interrupted: Whether a shutdown, a crash or an outage may have cut off an earlier call
             for this event. Such a call uses no attempt. Only durable subscribers record this.
+
+    Notes:
+        ``was_interrupted`` stays true after later failures and replays. A lost lease, an exhausted
+        pool and a cancellation other than by the timeout set it too. It is set for all events of an
+        interrupted batch, and for a cron tick or ``latest_only`` event that replaces an interrupted
+        one. It is not a lock: a process that stalls just before a call can still start that call,
+        without the flag, after another process has taken over. To test a handler, pass it
+        ``MessageContext(event=job, subscriber="import", was_interrupted=True)``.
     """
 
     event: DomainEvent

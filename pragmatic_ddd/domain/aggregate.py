@@ -46,49 +46,57 @@ from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError, VersionMism
 class AggregateRoot(Entity):
     """The root entity of a consistency boundary, stored as a unit and referenced only by id.
 
-    Business methods change the state and raise events::
+    Business methods change the state and raise events. Each ``invariant`` is checked at the
+    commit::
 
-        class Order(AggregateRoot, name="shop.order"):
-            total: Money
-            paid: bool = False
+        class Order(Base, Versioned, AggregateRoot, name="shop.order"):
+            __tablename__ = "orders"
+            id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+            total: orm.Mapped[int]
+            is_paid: orm.Mapped[bool]
 
             def pay(self) -> None:
-                self.paid = True
+                if self.is_paid:
+                    raise DomainError(f"order {self.id} is already paid")
+                self.is_paid = True
                 self.collect_event(OrderPaid(aggregate_id=self.id, total=self.total))
+
+            @invariant("an order may cost at most 1000, not {total}")
+            def within_limit(self) -> bool:
+                return self.total <= 1000
+
+    Change it in a function that ``Application.execute`` runs. The change and its events are then
+    stored in one transaction. The keyword ``name`` is stored with the events, so keep it stable.
+    Subclasses inherit it.
 
     Subclasses may be plain classes or be mapped by SQLAlchemy, imperatively or declaratively.
     Instances that an ORM loads without calling ``__init__`` also collect events.
-
-    Business methods call ``collect_event``, ``collect_event_later``, ``record_operation`` and
-    ``add_broken_rule``. Rules and tests read ``triggered_events``, ``triggered_operations`` and
-    ``broken_rules``.
-
-    The class statement accepts these keywords:
-
-    - ``name``: Stable name, such as ``shop.order``; subclasses inherit it.
-    - ``operations``: An ``OperationRegistry``; subclasses inherit it. If set, unregistered
-      operations and events without an operation are rejected.
-
-    SQLModel and Flask-SQLAlchemy do not pass these keywords on. Set the class attributes instead.
-
-    ``copy``, ``pickle`` and ``model_copy`` give a copy its own list of the pending events, unless a
-    session with an outbox has flushed them. ``attrs.evolve`` gives it none. Call
-    ``clear_work_unit_state`` on a copy that gets a new id. Cache a copy of a flushed aggregate only
-    if its transaction commits.
-
-    Type checkers derive the constructor from the annotations. With the keyword ``init=False``, they
-    use that of a declarative base instead. mypy, but not pyright, also needs it for a SQLModel
-    class that inherits fields.
-
-    ``jsonable_encoder``, ``model_dump`` and ``asdict`` omit the pending events. If you serialize
-    ``vars()`` yourself, skip the names that start with ``_sa_``. For a declarative class,
-    ``attrs.has`` is false, and ``attrs.asdict`` sees only ``id`` and ``version``.
 
     Attributes:
         aggregate_name: The ``name`` keyword, as a class attribute.
         operation_registry: The ``operations`` keyword, as a class attribute.
         version: Version of the last stored change, starting at 1, or 0 for a new aggregate.
             Repositories and the ORM increment it; application code must not.
+
+    Notes:
+        SQLModel and Flask-SQLAlchemy do not pass the keywords of the class statement on. Set the
+        class attributes instead.
+
+        The keyword ``operations`` takes an ``OperationRegistry``, which subclasses inherit. If it
+        is set, unregistered operations and events without an operation are rejected.
+
+        ``copy``, ``pickle`` and ``model_copy`` give a copy its own list of the pending events,
+        unless a session with an outbox has flushed them. ``attrs.evolve`` gives it none. Call
+        ``clear_work_unit_state`` on a copy that gets a new id. Cache a copy of a flushed aggregate
+        only if its transaction commits.
+
+        Type checkers derive the constructor from the annotations. With the keyword ``init=False``,
+        they use that of a declarative base instead. mypy, but not pyright, also needs it for a
+        SQLModel class that inherits fields.
+
+        ``jsonable_encoder``, ``model_dump`` and ``asdict`` omit the pending events. If you
+        serialize ``vars()`` yourself, skip the names that start with ``_sa_``. For a declarative
+        class, ``attrs.has`` is false, and ``attrs.asdict`` sees only ``id`` and ``version``.
     """
 
     aggregate_name: ClassVar[str] = ""
@@ -143,14 +151,23 @@ class AggregateRoot(Entity):
     def expect_version(self, version: int) -> None:
         """Require the version that a client has seen, as from an edit form or ``If-Match``.
 
+        Call it before the change::
+
+            def pay_order(order_id: int, version: int, work: IUnitOfWork) -> None:
+                order = work.get(Order, order_id)
+                order.expect_version(version)
+                order.pay()
+
         It compares with the version that the command has loaded, so its own changes do not count.
         If the command changes the aggregate, its commit also detects a later, concurrent change.
-
-        If a later transaction reuses the id of a deleted aggregate, the version starts at 1 again.
 
         Raises:
             TypeError: ``version`` is not an integer, or the class is mapped without a version.
             VersionMismatchError: The aggregate was loaded with another version.
+
+        Notes:
+            If a later transaction reuses the id of a deleted aggregate, the version starts at 1
+            again.
         """
         if isinstance(version, bool) or not isinstance(cast("object", version), int):
             raise TypeError(f"the expected version must be an int, got {version!r}")
@@ -222,7 +239,9 @@ class AggregateRoot(Entity):
     ) -> None:
         """Raise an event, to be stored atomically with the aggregate's next change.
 
-        Event ids are unique in the outbox, so collecting one event twice fails the commit.
+        Call it in the business method that makes the change::
+
+            self.collect_event(OrderPaid(aggregate_id=self.id, total=self.total))
 
         Args:
             event: A fact about this aggregate. Its mutable values are copied, so changing them
@@ -235,6 +254,9 @@ class AggregateRoot(Entity):
             OperationError: The class has an operation registry, and the operation is missing or not
                 registered. Nothing was collected.
             TypeError: ``event`` is not a ``DomainEvent``, or the aggregate's class has no name.
+
+        Notes:
+            Event ids are unique in the outbox, so collecting one event twice fails the commit.
         """
         self._check(event)
         pending = pending_state(self)
@@ -248,6 +270,10 @@ class AggregateRoot(Entity):
         self, factory: EventFactory, *, operation: EntityOperation | str | None = None
     ) -> None:
         """Raise an event that is built when it is stored, after the database has assigned ids.
+
+        Use it in a new aggregate that has no id yet::
+
+            self.collect_event_later(lambda: OrderPaid(aggregate_id=self.id, total=self.total))
 
         Args:
             factory: Called once, without arguments, in the storing transaction.
@@ -270,12 +296,15 @@ class AggregateRoot(Entity):
         at: dt.datetime | None = None,
         operation: EntityOperation | str | None = None,
     ) -> None:
-        """Set a timer that raises an event later. It needs the tables of a durable application.
+        """Set a timer that raises an event later.
 
-        The timer is stored atomically with the aggregate's next change. Its event gets a new
-        ``event_id``, its due time as ``occurred_at``, and no aggregate version.
+        Name the timer, so that you can replace or cancel it::
 
-        The payload and headers are fixed at the commit. The longest delay is 36,500 days.
+            overdue = PaymentOverdue(aggregate_id=self.id)
+            self.schedule_event(overdue, name="payment", after=timedelta(days=2))
+
+        The timer is stored atomically with the aggregate's next change. It needs ``durable=True``,
+        which ``Application.service`` sets.
 
         Args:
             event: An event of this aggregate, or a factory as for ``collect_event_later``.
@@ -288,6 +317,11 @@ class AggregateRoot(Entity):
             TypeError: Both or neither of ``after`` and ``at`` are given.
             UnitOfWorkError: The aggregate is a saga that has just completed.
             ValueError: ``at`` has no time zone, or the name or the time is out of range.
+
+        Notes:
+            The event gets a new ``event_id``, its due time as ``occurred_at``, and no aggregate
+            version. The payload and headers are fixed at the commit. The longest delay is 36,500
+            days.
         """
         if has_completion(self.triggered_events):
             raise UnitOfWorkError(f"timer {name!r} would never fire: the saga has completed")

@@ -17,7 +17,12 @@ def uuid7() -> uuid.UUID:
 
 
 def uuid7_text() -> str:
-    """Return a new UUID version 7 in its canonical form of 36 characters."""
+    """Return a new UUID version 7 in its canonical form of 36 characters.
+
+    It starts with the current time, so it suits a primary key::
+
+        order_id = uuid7_text()
+    """
     number = _uuid7_number(time.time_ns(), os.urandom(8))
     digits = f"{number:032x}"  # a UUID object takes three times as long
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

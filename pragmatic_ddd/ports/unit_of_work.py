@@ -65,15 +65,28 @@ class DryRunResult:
 class IUnitOfWork(Protocol):
     """Loads aggregates and stores them atomically with their events.
 
-    Either use ``get``, ``add`` and ``remove`` and change the aggregates yourself, or ``register``
-    logic and rules to run at the end::
+    A command or a subscriber takes it as a parameter, and the application commits it::
 
-        commit:      run logic ──▶ check rules ──▶ save, store events, commit ──▶ publish
-        try_commit:  run logic ──▶ check rules ──▶ discard
+        def pay_order(order_id: int, work: IUnitOfWork) -> None:
+            work.get(Order, order_id).pay()
+
+        app.execute(pay_order, 1)
+
+    Elsewhere, create one and commit it yourself::
+
+        with app.unit_of_work() as work:
+            work.add(Order(total=200, is_paid=False))
+            work.commit()
 
     A unit of work is single-use and belongs to one thread. A second commit or dry run is an error.
-    As a context manager, it rolls back uncommitted changes on exit. Implementations must pass
-    ``UnitOfWorkContract``.
+    As a context manager, it rolls back uncommitted changes on exit.
+
+    Notes:
+        Instead of changing an aggregate yourself, you can ``register`` logic and rules. ``commit``
+        runs the logic, checks the rules and stores the result. ``try_commit`` is a dry run that
+        discards it.
+
+        Implementations must pass ``UnitOfWorkContract``.
     """
 
     @abstractmethod
@@ -89,13 +102,16 @@ class IUnitOfWork(Protocol):
     def add(self, aggregate: AggregateRoot) -> None:
         """Schedule a new or modified aggregate to be stored on ``commit``.
 
-        A loaded aggregate is stored automatically if it raised events or was registered. Otherwise,
-        add it to be sure: an ORM session detects changes, but repositories do not. If
-        SQLAlchemy does not map the class, its unit of work stores only the events and timers, and
-        your repository must save the aggregate before the commit.
+        An aggregate that a SQLAlchemy session has loaded need not be added, because the session
+        detects its changes.
 
         Raises:
             TypeError: The argument is not an aggregate.
+
+        Notes:
+            Without an ORM session, a loaded aggregate is stored only if it was added or registered,
+            or raised events. If SQLAlchemy does not map the class, its unit of work stores only the
+            events and timers, and your repository must save the aggregate before the commit.
         """
 
     @abstractmethod
@@ -154,25 +170,32 @@ class IUnitOfWork(Protocol):
 
     @abstractmethod
     def commit(self) -> None:
-        """Run logic, check rules, store the aggregates with their events, then publish the events.
+        """Check the invariants, store the aggregates with their events, then publish the events.
+
+        Do not call it in a command or a subscriber, whose transaction the application commits.
 
         Aggregates and events are stored in one transaction, so every event is in the outbox when
         this method returns. Publishing errors never reach the caller: the relay sends any event
-        that is not sent immediately. Without an outbox, such an event is logged and lost.
+        that is not sent immediately.
 
         Raises:
-            BrokenRuleAggregateError: Rules failed, or a loaded, added or registered aggregate
-                recorded broken rules, which are then cleared. Nothing was stored, and the changes
-                and events of the logic are undone.
+            BrokenRuleAggregateError: Invariants or rules failed, or a loaded, added or registered
+                aggregate recorded broken rules, which are then cleared. Nothing was stored, and the
+                changes and events of registered logic are undone.
             BrokenRuleError: The same, for a fail-fast check. Reports the first broken rule found,
                 including recorded ones.
-            DomainError: The logic raised it. The effects are the same.
+            DomainError: Registered logic raised it. The effects are the same.
             ConcurrencyError: Another transaction changed an aggregate. Nothing was stored.
             EventSerializationError: An event cannot be serialized. Nothing was stored.
             OutboxStoreError: The database rejected the change or was unreachable. Nothing was
                 stored, unless the connection was lost during the commit, in which case the outcome
                 is unknown.
             UnitOfWorkError: The unit of work was already committed, rolled back or closed.
+
+        Notes:
+            The logic and rules that were passed to ``register`` run first.
+
+            Without an outbox, an event that is not sent immediately is logged and lost.
         """
 
     @abstractmethod

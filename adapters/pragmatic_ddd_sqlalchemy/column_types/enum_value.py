@@ -24,11 +24,9 @@ _INTEGERS = range(-(2**31), 2**31)
 class EnumValueType(sa.types.TypeDecorator[EnumT]):
     """Stores the members of an enum by value, as strings or 32-bit integers.
 
-    Strings sort as text and are compared exactly. Unknown stored values are passed to the enum's
-    ``_missing_``.
+    Pass the enum's class::
 
-    The column is an ``INTEGER`` for integers. For strings, it is a ``VARCHAR`` on MySQL and
-    MariaDB, and ``TEXT`` elsewhere.
+        status: orm.Mapped[Status] = orm.mapped_column(EnumValueType(Status))
 
     Args:
         kind: The enum class.
@@ -39,6 +37,13 @@ class EnumValueType(sa.types.TypeDecorator[EnumT]):
             strings nor all integers.
         ValueError: The enum is empty, a value does not fit, or two values differ only in trailing
             spaces, which MySQL and MariaDB ignore.
+
+    Notes:
+        Strings sort as text and are compared exactly. Unknown stored values are passed to the
+        enum's ``_missing_``.
+
+        The column is an ``INTEGER`` for integers. For strings, it is a ``VARCHAR`` on MySQL and
+        MariaDB, and ``TEXT`` elsewhere.
     """
 
     impl = sa.String

@@ -69,13 +69,12 @@ class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Compara
 class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
     """Stores decimals exactly. Values with too many decimal places are rejected, not rounded.
 
-    Values are read with the full scale: ``Decimal("12.5")`` becomes ``Decimal("12.50")``. Integers
-    are also accepted. SQLite holds up to 18 digits, as a scaled integer that raw SQL sees without
-    the decimal point. Sums are exact; compute averages in Python.
+    For an amount of money::
 
-    The column is a ``BIGINT`` on SQLite, and ``NUMERIC(precision, scale)`` elsewhere. On SQLite,
-    ``coalesce``, ``case``, and ``min`` or ``max`` with several arguments need operands of one
-    scale, so write a constant as ``sa.literal(20, column.type)``.
+        total: orm.Mapped[Decimal] = orm.mapped_column(ExactDecimalType(12, 2))
+
+    Values are read with the full scale: ``Decimal("12.5")`` becomes ``Decimal("12.50")``. Integers
+    are also accepted. Sums are exact; compute averages in Python.
 
     Args:
         precision: The total number of digits, 1 to 65.
@@ -84,6 +83,13 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
     Raises:
         TypeError: An argument is not an integer.
         ValueError: An argument is out of range.
+
+    Notes:
+        The column is a ``BIGINT`` on SQLite, and ``NUMERIC(precision, scale)`` elsewhere.
+
+        SQLite holds up to 18 digits, as a scaled integer that raw SQL sees without the decimal
+        point. There, ``coalesce``, ``case``, and ``min`` or ``max`` with several arguments need
+        operands of one scale, so write a constant as ``sa.literal(20, column.type)``.
     """
 
     impl = sa.Numeric

@@ -16,10 +16,11 @@ T = TypeVar("T")
 class IdType(sa.types.TypeDecorator[T]):
     """Stores a typed id as text, ``BIGINT`` or ``Uuid``, and loads it as its class.
 
-    Queries accept an id, its plain value, or its text in an event's ``aggregate_id``.
+    Pass the id's class::
 
-    Text is a ``VARCHAR`` on MySQL and MariaDB, and ``TEXT`` elsewhere. On SQLite, an integer is an
-    ``INTEGER``. SQLAlchemy's ``Uuid`` is ``UUID`` on PostgreSQL, and ``CHAR(32)`` on SQLite.
+        id: orm.Mapped[OrderId] = orm.mapped_column(IdType(OrderId), primary_key=True)
+
+    Queries accept an id, its plain value, or its text in an event's ``aggregate_id``.
 
     Args:
         kind: A subclass of ``str``, ``int`` or ``UUID``, or a frozen attrs class, dataclass or
@@ -27,6 +28,10 @@ class IdType(sa.types.TypeDecorator[T]):
 
     Raises:
         TypeError: ``kind`` is not such a class.
+
+    Notes:
+        Text is a ``VARCHAR`` on MySQL and MariaDB, and ``TEXT`` elsewhere. On SQLite, an integer is
+        an ``INTEGER``. SQLAlchemy's ``Uuid`` is ``UUID`` on PostgreSQL, and ``CHAR(32)`` on SQLite.
     """
 
     impl: Any = sa.Text  # each instance has its own

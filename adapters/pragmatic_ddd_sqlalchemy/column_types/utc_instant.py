@@ -24,11 +24,16 @@ _LAST = dt.datetime.max.replace(tzinfo=dt.UTC) - _MAX_UTC_OFFSET
 class UtcInstantType(sa.types.TypeDecorator[dt.datetime]):
     """Stores aware datetimes in UTC, and rejects naive ones.
 
-    The first and last 16 hours of Python's datetime range are also rejected. PostgreSQL returns
-    values in the session's time zone, where they could fall in the year 0 or 10000.
+    For example::
+
+        paid_at: orm.Mapped[datetime | None] = orm.mapped_column(UtcInstantType())
 
     Values keep their microseconds. The column is a ``TIMESTAMP WITH TIME ZONE`` on PostgreSQL,
     ``DATETIME(6)`` on MySQL and MariaDB, and ``DATETIME`` on SQLite.
+
+    Notes:
+        The first and last 16 hours of Python's datetime range are also rejected. PostgreSQL returns
+        values in the session's time zone, where they could fall in the year 0 or 10000.
     """
 
     impl = sa.DateTime(timezone=True)

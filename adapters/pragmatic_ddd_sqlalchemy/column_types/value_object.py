@@ -1,11 +1,5 @@
 """A column type that stores value objects as JSONB on PostgreSQL and as JSON text elsewhere.
 
-The codec comes from ``pragmatic_ddd_orjson``::
-
-    values = ValueCodecs()
-    sa.Column("address", ValueObjectType(values.codec(Address)))
-    sa.Column("prices", ValueObjectType(values.codec(list[Money])), nullable=False)
-
 The text has sorted keys and no spaces, so equal values compare equal in SQL. MySQL's JSON type is
 not used because it never equals a string, and MariaDB's is an alias for text.
 """
@@ -41,24 +35,29 @@ def json_document() -> sa.types.TypeEngine[Any]:
 class ValueObjectType(sa.types.TypeDecorator[T]):
     """Stores a frozen value object, or a list, tuple, set or dictionary of them, as JSON.
 
-    A collection that is changed in place is stored only in an aggregate. In any other model, assign
-    a new one, as with ``sa.JSON``.
+    Its codec comes from ``ValueCodecs``::
+
+        total: orm.Mapped[Money] = orm.mapped_column(ValueObjectType(ValueCodecs().codec(Money)))
 
     ``None`` is stored as NULL. To filter on a field, use
     ``column["currency"].as_string() == "EUR"``.
-
-    The order of a dictionary's keys is not stored. On PostgreSQL, NUL characters and floats of 1e16
-    or more are rejected, because ``JSONB`` cannot store the former and returns the latter as
-    integers.
-
-    The column is ``JSONB`` on PostgreSQL, ``LONGTEXT`` on MySQL and MariaDB, and ``TEXT`` on
-    SQLite.
 
     Args:
         codec: Converts values to and from JSON.
 
     Raises:
         TypeError: ``codec`` is not a codec, or its class is mutable or does not compare by value.
+
+    Notes:
+        A collection that is changed in place is stored only in an aggregate. In any other model,
+        assign a new one, as with ``sa.JSON``.
+
+        The order of a dictionary's keys is not stored. On PostgreSQL, NUL characters and floats of
+        1e16 or more are rejected, because ``JSONB`` cannot store the former and returns the latter
+        as integers.
+
+        The column is ``JSONB`` on PostgreSQL, ``LONGTEXT`` on MySQL and MariaDB, and ``TEXT`` on
+        SQLite.
     """
 
     impl = sa.JSON

@@ -41,24 +41,25 @@ def map_aggregate(
 ) -> None:
     """Map an aggregate whose classes do not import SQLAlchemy to your tables.
 
-    Call it once, before you create an instance. It changes no table.
+    Call it once, before you create an instance. It changes no table::
+
+        class Cart(AggregateRoot, name="shop.cart"):
+            id: str
+            item_count: int = 0
+
+        carts = sa.Table(
+            "carts",
+            metadata,
+            sa.Column("id", sa.String(40), primary_key=True),
+            sa.Column("version", sa.Integer, nullable=False),
+            sa.Column("item_count", sa.Integer, nullable=False),
+        )
+        map_aggregate(Cart, carts)
 
     A field ``status`` or ``_status`` uses the column ``status``. A frozen value object uses that
     column, or one for each of its fields, such as ``address_city``. A child entity, or a
     ``list`` of them, is loaded, saved and deleted with its parent. A list keeps its order in the
     children's column ``position``.
-
-    If a child has its own field ``position``, your code sets it. If its id is unique only within
-    its parent, add the foreign key to its primary key. The foreign key of a single child can be
-    unique, unless two parents exchange their children in one transaction.
-
-    A value object in several columns is built and validated at each read, and ``filter_by`` can
-    compare it as a whole. A value object with one field can also use a column that has the
-    attribute's name and that field's type.
-
-    The constructor takes a field ``_owner`` as ``owner=``. For type checkers, declare it with
-    ``attrs.field(alias="owner")``. An attribute without an annotation is found in the source of the
-    class, if that is available.
 
     Args:
         root: The class of the aggregate root.
@@ -68,6 +69,19 @@ def map_aggregate(
     Raises:
         TypeError: A field would not be stored, or would be loaded with another type, or a table
             lacks a key. Nothing was mapped.
+
+    Notes:
+        If a child has its own field ``position``, your code sets it. If its id is unique only
+        within its parent, add the foreign key to its primary key. The foreign key of a single child
+        can be unique, unless two parents exchange their children in one transaction.
+
+        A value object in several columns is built and validated at each read, and ``filter_by`` can
+        compare it as a whole. A value object with one field can also use a column that has the
+        attribute's name and that field's type.
+
+        The constructor takes a field ``_owner`` as ``owner=``. For type checkers, declare it with
+        ``attrs.field(alias="owner")``. An attribute without an annotation is found in the source of
+        the class, if that is available.
     """
     if children is None:
         children = {}

@@ -1,15 +1,5 @@
 """Offset pagination and keyset scrolling over a totally ordered query.
 
-Define a query once and read it either way::
-
-    query = OrderedQuery(
-        sa.select(orders.c.id, orders.c.total),
-        Keyset([orders.c.placed_at.desc(), orders.c.id]),
-        lambda row: OrderSummary(order_id=row.id, total=row.total),
-    )
-    query.page(session, PageRequest(number=3), where=orders.c.total > 100)
-    query.scroll(session, after=position, limit=50)
-
 Scrolling selects the rows after a position with one of two conditions::
 
     one direction, no NULLs       a >= :a AND (a, b) > (:a, :b)
@@ -145,12 +135,12 @@ def _sort_keys(keys: Iterable[sa.SQLColumnExpression[Any]]) -> tuple[SortKey, ..
 class Keyset:
     """Sort keys that define a total order: no two rows have the same values.
 
-    Sort by immutable columns, because a row whose key changes can repeat or be skipped. Index the
-    keys in their sort directions. With mixed directions or nullable keys, the index narrows the
-    search by the first key only.
+    For the most expensive orders first::
 
-    For decimals on SQLite, use ``ExactDecimalType``. On MySQL, cast a quotient or an average to
-    ``Numeric``, which is not checked in raw SQL or views.
+        Keyset([Order.total.desc(), Order.id])
+
+    Sort by immutable columns, because a row whose key changes can repeat or be skipped. Index the
+    keys in their sort directions.
 
     Attributes:
         keys: Columns or expressions as for ``order_by``, optionally with ``.desc()`` or
@@ -162,6 +152,12 @@ class Keyset:
     Raises:
         TypeError: A key is not a column expression, or is a float.
         ValueError: A nullable key has no NULL ordering, or the keys may not be unique.
+
+    Notes:
+        With mixed directions or nullable keys, the index narrows the search by the first key only.
+
+        For decimals on SQLite, use ``ExactDecimalType``. On MySQL, cast a quotient or an average to
+        ``Numeric``, which is not checked in raw SQL or views.
     """
 
     keys: tuple[SortKey, ...] = attrs.field(converter=_sort_keys)
@@ -301,24 +297,21 @@ def _check_max_size(_: object, attribute: "attrs.Attribute[Any]", value: int | N
 class OrderedQuery(Generic[RowT]):
     """A SELECT with a total order and a row mapper, for pagination and scrolling.
 
-    It holds no session, so create it once and reuse it. With an ``AsyncSession``, call
-    ``await session.run_sync(query.page, request)``.
+    It holds no session, so create it once and reuse it::
 
-    >>> orders = sa.Table("orders", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
-    >>> newest = OrderedQuery(sa.select(orders), Keyset([orders.c.id.desc()]), lambda row: row.id)
-    >>> with sa.create_engine("sqlite://", poolclass=sa.NullPool).begin() as connection:
-    ...     orders.create(connection)
-    ...     _ = connection.execute(sa.insert(orders), [{"id": 1}, {"id": 2}, {"id": 3}])
-    ...     page = newest.page(connection, PageRequest(number=1, size=2))
-    ...     first = newest.scroll(connection, limit=2)
-    ...     second = newest.scroll(connection, after=first.position, limit=2)
-    >>> page.rows, page.total, second.rows
-    ((3, 2), 3, (1,))
+        newest = OrderedQuery(sa.select(Order), Keyset([Order.id.desc()]), lambda row: row.Order)
+
+        with app.session() as session:
+            first = newest.scroll(session, limit=20)
+            second = newest.scroll(session, after=first.position, limit=20)
+            numbered = newest.page(session, PageRequest(number=2, size=20))
 
     With ``page``, later pages get slower, and concurrent writes can repeat or skip rows. The total
     comes from a separate statement, which may see newer rows. ``scroll`` stays fast, and returns
     each row that exists throughout exactly once, but only goes forward. To give clients its
     position as a cursor, use ``ScrollPositionSigner``.
+
+    With an ``AsyncSession``, call ``await session.run_sync(query.page, request)``.
 
     Attributes:
         statement: A SELECT without LIMIT, OFFSET or DISTINCT. Its ORDER BY is replaced. To scroll

@@ -52,26 +52,19 @@ _CACHED_CONFIGS = 128  # each start of an application binds about 15
 def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: str) -> ConfigT:
     """Create a config object from settings. Fields without a setting keep their defaults.
 
+    Use it for a service's own settings::
+
+        @attrs.frozen(kw_only=True)
+        class Settings:
+            database_url: str = attrs.field(default="sqlite:///shop.db", repr=False)
+            page_size: int = 20
+
+        # Reads SHOP_DATABASE_URL and SHOP_PAGE_SIZE.
+        settings = bind(Settings, EnvironmentConfigurationSource(), prefix="shop")
+
     A field whose type is another config class is read from nested keys: ``shop.mail.host`` sets
     ``host`` in the ``mail`` field. An optional nested config stays ``None`` unless one of its
     keys is set.
-
-    If the source has a ``keys`` method, an unknown key directly under the prefix is an error.
-    Other likely misspellings, including environment variables, are logged as warnings.
-
-    An empty value leaves a field that defaults to ``None`` unset, unless it is a valid value.
-
-    It also loads a service's own settings:
-
-    >>> from pragmatic_ddd.application.configuration import MappingConfigurationSource
-    >>> @attrs.frozen(kw_only=True)
-    ... class MailConfig:
-    ...     host: str
-    ...     port: int = 25
-    ...     password: str | None = attrs.field(default=None, repr=False)
-    >>> source = MappingConfigurationSource({"mail.host": "smtp", "mail.port": "587"})
-    >>> bind(MailConfig, source, prefix="mail")
-    MailConfig(host='smtp', port=587)
 
     Args:
         config_type: A frozen attrs class. ``poll_interval`` is read from ``prefix.poll-interval``.
@@ -85,6 +78,12 @@ def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: st
             value that seems to contain credentials.
         TypeError: A field has an unsupported type, two fields map to the same environment
             variable, or the source has no ``get`` method.
+
+    Notes:
+        If the source has a ``keys`` method, an unknown key directly under the prefix is an error.
+        Other likely misspellings, including environment variables, are logged as warnings.
+
+        An empty value leaves a field that defaults to ``None`` unset, unless it is a valid value.
     """
     check_port("source", source, IConfigurationSource)
     keys = _keys(config_type, prefix)

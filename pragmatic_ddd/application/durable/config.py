@@ -107,7 +107,10 @@ def _exception_classes(given: Iterable[type[Exception]]) -> tuple[type[Exception
 class Retry:
     """What happens when a durable subscriber raises an exception.
 
-    If an exception matches both lists, the more specific class decides.
+    Pass it as a subscriber's ``retry``::
+
+        @router.subscriber("mail", retry=Retry(attempts=5, give_up_on=(ValueError,)))
+        def send_receipt(job: SendReceipt) -> None: ...
 
     Attributes:
         attempts: The number of calls, including the first, before an event is dead-lettered.
@@ -117,6 +120,10 @@ class Retry:
         give_up_on: Exceptions that dead-letter the event at once.
         pause_on: Exceptions that pause the whole subscriber, without using attempts. It probes
             with one event until that raises none of them.
+
+    Notes:
+        If an exception matches both ``give_up_on`` and ``pause_on``, the more specific class
+        decides.
     """
 
     attempts: int = attrs.field(default=15, validator=between(1, 1_000_000))
@@ -161,7 +168,11 @@ def backoff_of(retry: Retry) -> Backoff:
 class RetryLater(Exception):  # noqa: N818  # a request, not an error
     """Raised by a durable subscriber to be called again later.
 
-    Its writes are rolled back, and the later events of the aggregate wait.
+    Raise it if another system asks you to wait::
+
+        raise RetryLater(timedelta(minutes=5))
+
+    The subscriber's writes are rolled back, and the later events of the aggregate wait.
 
     Attributes:
         after: The delay. A negative one counts as zero.

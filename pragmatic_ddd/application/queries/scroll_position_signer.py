@@ -1,11 +1,5 @@
 """Encodes scroll positions as signed tokens, for links and API cursors.
 
-For example::
-
-    signer = ScrollPositionSigner(secret)
-    cursor = signer.text(result.position)  # "WzEsIjljMWQ...Il0.q1c5..."
-    signer.position(cursor)                # the original position
-
 A token consists of a JSON payload and its HMAC-SHA-256 (RFC 2104) truncated to 128 bits, both in
 URL-safe base64. It is signed but not encrypted, so a client can read the sort keys of one row.
 """
@@ -62,8 +56,13 @@ def _check_secret(_: object, attribute: "attrs.Attribute[bytes]", value: object)
 class ScrollPositionSigner:
     """Converts scroll positions to signed tokens and back.
 
-    Give clients ``text(position)``, and read it back with ``position(text)``. A token is not
-    encrypted, so clients can read its sort keys.
+    Give a client the token as its cursor, and read it back from the next request::
+
+        signer = ScrollPositionSigner(secret)
+        cursor = signer.text(result.position) if result.has_next else None
+        after = signer.position(cursor) if cursor else None
+
+    A token is not encrypted, so clients can read its sort keys.
 
     Attributes:
         secret: At least 16 random bytes, shared by all processes that serve the same clients.
