@@ -7,7 +7,7 @@ Both spans are children of the span that was current when the event was stored::
     └── process shop.events       one for each call of a subscriber
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TypeVar, cast
@@ -80,7 +80,7 @@ class Tracing:
     def _has_provider(self) -> bool:
         return self._spans.tracer() is not None
 
-    def headers(self, headers: HeaderSource = dict) -> HeaderSource:
+    def headers(self, headers: HeaderSource = dict) -> Callable[[], Mapping[str, str]]:
         """Return a function for ``EventEncoding(headers=...)`` that adds the trace context.
 
         Args:
@@ -95,9 +95,9 @@ class Tracing:
         check_synchronous("headers", headers, allow_generator=True)
 
         def with_trace_context() -> Mapping[str, str]:
-            if self._spans.tracer() is None:
-                return headers()
             own = headers_from(headers)
+            if self._spans.tracer() is None:
+                return own
             return own if TRACEPARENT in own else self._spans.current_headers() | own
 
         return with_trace_context

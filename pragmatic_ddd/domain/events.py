@@ -8,6 +8,7 @@ from typing import ClassVar, Self
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd._plain_text import forbidden_character_note, is_plain_text
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.domain.model import FrozenModel
@@ -56,10 +57,10 @@ def is_text_id(event: object, attribute: "attrs.Attribute[str]", value: object) 
     if not isinstance(value, str):
         raise TypeError(f"{where} must be a string, got {value!r}")
     # Some databases treat "x" and "x " as the same key.
-    if not value or value != value.strip() or len(value) > MAX_ID_LENGTH or not value.isprintable():
+    if not 0 < len(value) <= MAX_ID_LENGTH or value != value.strip() or not is_plain_text(value):
         raise ValueError(
             f"{where} must be 1 to {MAX_ID_LENGTH} printable characters without leading or "
-            f"trailing spaces, got {value!r}"
+            f"trailing spaces, got {value!r}{forbidden_character_note(value)}"
         )
 
 

@@ -9,6 +9,7 @@ from typing import Any, Literal, Self, TypeVar
 import attrs
 
 from pragmatic_ddd._orm import assign_column_defaults, is_mapped, key_columns
+from pragmatic_ddd._plain_text import forbidden_character_note, is_plain_text
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import check_synchronous, takes_arguments
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH
@@ -130,14 +131,15 @@ def saga_id(saga: type[Saga], key: object) -> object:
         with contextlib.suppress(ValueError):
             if kind in (int, uuid.UUID):
                 return kind(text)
-            if 0 < len(text) <= length and text == text.strip() and text.isprintable():
+            if 0 < len(text) <= length and text == text.strip() and is_plain_text(text):
                 return text if kind is str else key
     expected = {int: "an integer", uuid.UUID: "a UUID"}.get(
         kind, f"1 to {length} printable characters without surrounding spaces"
     )
     raise SagaCorrelationError(
-        f"the correlation key of {saga.__qualname__} must be {expected}, got {key!r:.250}: correct "
-        "the key function and replay the event, or skip it"
+        f"the correlation key of {saga.__qualname__} must be {expected}, got {key!r:.250}"
+        f"{forbidden_character_note(key)}: correct the key function and replay the event, or skip "
+        "it"
     )
 
 

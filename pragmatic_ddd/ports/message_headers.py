@@ -7,6 +7,8 @@ them.
 
 from typing import Final
 
+from pragmatic_ddd._plain_text import is_plain_text
+
 OPERATION_CODE: Final = "operation-code"  # the business operation that caused the event
 CORRELATION_ID: Final = "correlation-id"  # shared by all messages of a conversation
 CAUSATION_ID: Final = "causation-id"  # id of the message that led to this one
@@ -23,4 +25,4 @@ MAX_HEADER_LENGTH: Final = 4096
 
 def is_valid_header(text: object) -> bool:
     """Return whether a header's name or value can be stored: short, printable text."""
-    return isinstance(text, str) and len(text) <= MAX_HEADER_LENGTH and text.isprintable()
+    return isinstance(text, str) and len(text) <= MAX_HEADER_LENGTH and is_plain_text(text)

@@ -1,11 +1,12 @@
 """The messenger of an application, which exists before its event manager does."""
 
+from collections.abc import Callable, Mapping
+
 import attrs
 
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.broadcast import BrokerBroadcastMessenger
 from pragmatic_ddd.application.message_context import inherited_headers
-from pragmatic_ddd.application.outbox.encoding import HeaderSource
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (
     AggregateMessageEnvelope,
@@ -29,7 +30,7 @@ class ApplicationMessenger:
     """
 
     lifecycle: Lifecycle
-    trace_headers: HeaderSource
+    trace_headers: Callable[[], Mapping[str, str]]
     replacement: IBroadcastMessenger | None = None
 
     def send(self, topic: str, envelope: AggregateMessageEnvelope) -> Receipt:

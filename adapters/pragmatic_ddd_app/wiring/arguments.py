@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from pragmatic_ddd._plain_text import forbidden_character_note
 from pragmatic_ddd.application.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.application.configuration import (
     EnvironmentConfigurationSource,
@@ -144,7 +145,10 @@ def checked_headers(headers: object) -> dict[str, str]:
                 f"{_conversion_advice(value)}"
             )
         if not message_headers.is_valid_header(value):
-            raise ValueError(f"headers[{name!r}] must be {printable}")
+            raise ValueError(
+                f"headers[{name!r}] must be {printable}, got {len(value)} characters"
+                f"{forbidden_character_note(value)}"
+            )
     return dict(headers)
 
 

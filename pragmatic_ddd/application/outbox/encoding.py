@@ -10,6 +10,7 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd._plain_text import forbidden_character_note
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.message_context import (
@@ -41,7 +42,7 @@ _misuse = MisuseLog(__name__)
 
 LARGEST_PAYLOAD_BYTES = 4 * 1024 * 1024 - 64 * 1024
 
-HeaderSource = Callable[[], Mapping[str, str]]
+HeaderSource = Callable[[], Mapping[str, str | None]]
 
 
 def _no_headers() -> Mapping[str, str]:
@@ -49,14 +50,14 @@ def _no_headers() -> Mapping[str, str]:
 
 
 def headers_from(source: HeaderSource) -> dict[str, str]:
-    """Call an application's ``headers`` function, and return a copy of its result.
+    """Call an application's ``headers`` function, and return the headers that are not ``None``.
 
     Raises:
         TypeError: The result is not a mapping. The error omits it, because it may be a secret.
     """
     headers = source()
     try:
-        return dict(headers)
+        return {name: value for name, value in dict(headers).items() if value is not None}
     except (TypeError, ValueError) as error:
         raise TypeError(
             'the headers function must return a mapping, such as {"tenant": "acme"} or {}, got '
@@ -73,7 +74,8 @@ class EventEncoding:
         headers: Returns extra headers, such as correlation and causation ids, trace context or
             tenant. Called for each event, in the thread that stores it. The standard header
             names are defined in ``pragmatic_ddd.ports.message_headers``. They take precedence over
-            the headers that an event inherits from the message being handled.
+            the headers that an event inherits from the message being handled. A header whose value
+            is ``None`` is omitted.
         largest_payload_bytes: Larger payloads are rejected when the event is stored. The default,
             4 MiB minus 64 KiB, fits RocketMQ's limit and MySQL's default packet size.
 
@@ -233,7 +235,7 @@ def _header_problem(text: object) -> str:
     """Describe an invalid header without quoting it: it may hold a token."""
     if not isinstance(text, str):
         return type(text).__name__
-    return f"{len(text)} characters" if text.isprintable() else "a non-printable character"
+    return f"{len(text)} characters{forbidden_character_note(text)}"
 
 
 def _check_occurred_at(event: DomainEvent, text: str) -> None:

@@ -271,7 +271,7 @@ def test_headers_reach_the_handler_and_take_precedence_over_all_others(new_engin
         ({"tenant": 7}, TypeError, r"must be a string, got int: pass str\(...\)"),
         ({"tenant": None}, TypeError, "got NoneType: omit a header that has no value$"),
         ({"tenant": b"acme"}, TypeError, "got bytes: decode it$"),
-        ({"tenant": "two\nlines"}, ValueError, "must be printable text of at most 4096"),
+        ({"tenant": "two\nlines"}, ValueError, r"printable text of at most 4096 .* U\+000A$"),
         ({"previousplace": "1.0"}, ValueError, "remove 'previousplace'"),
         ({"saga-timer": "timeout"}, ValueError, "remove 'saga-timer'"),
         ({"saga-early-event": "{}"}, ValueError, "remove 'saga-early-event'"),

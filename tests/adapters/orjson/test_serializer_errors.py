@@ -142,7 +142,7 @@ def test_an_invalid_header_is_not_quoted():
         serializer=OrjsonEventSerializer(EventTypeRegistry()),
         headers=lambda: {"token": NUMBER + "\n"},
     )
-    with pytest.raises(EventSerializationError, match="non-printable") as caught:
+    with pytest.raises(EventSerializationError, match=r"non-printable character U\+000A") as caught:
         encoding.encode(event_class(int)(aggregate_id="1", value=1), aggregate_type="test")
 
     assert_hidden(caught.value)

@@ -9,6 +9,7 @@ import pytest
 
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH
+from tests.support.names import LOOKALIKES
 
 
 class OrderEvent(DomainEvent):
@@ -115,15 +116,22 @@ def test_an_aggregate_id_is_text(aggregate_id: object) -> None:
 
 
 @pytest.mark.parametrize(
-    "aggregate_id", ["", "a\0b", "a\nb", "\ud800", "x" * (MAX_ID_LENGTH + 1), "a ", " a"]
+    "aggregate_id", ["", "a\0b", "a\nb", "\ud800", "x" * (MAX_ID_LENGTH + 1), "a ", " a", "a\u3000"]
 )
 def test_an_aggregate_id_is_short_and_printable(aggregate_id: str) -> None:
     with pytest.raises(ValueError, match=r"OrderPaid\.aggregate_id"):
         a_payment(aggregate_id)
 
 
+@pytest.mark.parametrize("code", ["007F", "009F", "2028", "2029", "202A", "202E", "2066", "2069"])
+def test_the_error_names_a_forbidden_character(code: str) -> None:
+    with pytest.raises(ValueError, match=rf"non-printable character U\+{code}$"):
+        a_payment(f"a\u3000{chr(int(code, 16))}b")
+
+
 def test_any_printable_character_may_be_in_an_id() -> None:
-    assert a_payment("東京-\N{GRINNING FACE}").aggregate_id == "東京-\N{GRINNING FACE}"
+    for name in ("東京-\N{GRINNING FACE}", "a\u200f\u202f\u2060\ue000\U0010ffff", *LOOKALIKES):
+        assert a_payment(name).aggregate_id == name
 
 
 def test_occurred_at_requires_a_time_zone() -> None:

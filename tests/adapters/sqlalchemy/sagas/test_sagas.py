@@ -222,7 +222,7 @@ def test_a_failure_rolls_back_state_events_and_timers(app, database):
     assert [one[1:] for one in dead_letters(database)] == [("k", "ValueError: as instructed")]
 
 
-@pytest.mark.parametrize("key", [None, "", "longer than its column"])
+@pytest.mark.parametrize("key", [None, "", "longer than its column", "a\u202eb"])
 def test_an_invalid_key_is_dead_lettered_at_once(new_engine, database, key):
     app = a_saga_app(new_engine())
     with OutboxTester(app) as outbox:
@@ -230,6 +230,7 @@ def test_an_invalid_key_is_dead_lettered_at_once(new_engine, database, key):
         outbox.deliver(raise_errors=False)
         ((*_, error),) = dead_letters(database)
     assert f"must be 1 to 10 printable characters without surrounding spaces, got {key!r}" in error
+    assert ("U+202E" in error) == (key == "a\u202eb")
 
 
 def test_a_timeout_without_a_method_is_rejected(app, database):
