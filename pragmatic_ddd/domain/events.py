@@ -108,10 +108,11 @@ def _check_aliases(aliases: object, owner: str) -> None:
 class DomainEvent(_EventBase):
     """An immutable business fact, named in the past tense.
 
-    Subclass it with a ``name`` and declare the data as annotated fields::
+    Subclass it with a ``name``, and declare the data as annotated fields. An aggregate raises it
+    with ``AggregateRoot.collect_event``::
 
-        class OrderPaid(DomainEvent, name="shop.order.paid", version=1):
-            total: Money
+        class OrderPaid(DomainEvent, name="shop.order.paid"):
+            total: int
 
     The database and the broker see only the name and version, so the class can be renamed or moved.
     A class without a name is abstract: it can be subclassed but not instantiated.
@@ -279,18 +280,23 @@ def generate_job_key(event_id: str | None) -> str:
 class Job(_JobBase):
     """Work for a subscriber to do after the commit, named in the imperative.
 
-    Declare it like an event, and pass an instance to ``enqueue``::
+    Declare it like an event, give it a subscriber, and pass an instance to ``enqueue``::
 
         class SendReceipt(Job, name="shop.send-receipt"):
             order_id: int
 
-    Unlike an event, a job may hold a naive ``datetime``, and a pydantic model in it keeps its unset
-    fields. The payload lists those in the model's member ``_unset``, so an upcaster that renames a
-    field must rename it there too.
+        @router.subscriber("mail")
+        def send_receipt(job: SendReceipt) -> None:
+            print("sending the receipt for order", job.order_id)
 
     Attributes:
         aggregate_id: The job's key. Jobs with the same name and key run one at a time. By default,
             it is derived from the unique ``event_id``, so the job waits for no other.
+
+    Notes:
+        Unlike an event, a job may hold a naive ``datetime``, and a pydantic model in it keeps its
+        unset fields. The payload lists those in the model's member ``_unset``, so an upcaster that
+        renames a field must rename it there too.
     """
 
     if not MYPY:

@@ -36,16 +36,23 @@ class SagaStep:
 def starts_with(key: KeyFunction, *, restart: bool = False) -> Callable[[MethodT], MethodT]:
     """Mark a saga method that creates the instance, unless it exists.
 
-    A restart reuses the instance's row, and also works after ``durable.saga-retention``. Columns
-    return to their defaults or to ``NULL``, but a required column without a default keeps its
-    value. Triggers and listeners for an ``INSERT`` do not run. Child rows are deleted or unlinked,
-    unless their relationship has ``info={"pragmatic_ddd.child": False}``. Any starting event that
-    is not a duplicate begins a new run, even a late or replayed one.
+    The parameter's annotation names the starting event::
+
+        @starts_with(lambda event: event.aggregate_id)
+        def paid(self, event: OrderPaid) -> None:
+            self.collect_event(PackOrder(aggregate_id=self.id))
 
     Args:
         key: See ``handles``.
         restart: Whether the event starts a completed instance again, with fresh state. Otherwise
             that instance ignores it, with a warning.
+
+    Notes:
+        A restart reuses the instance's row, and also works after ``durable.saga-retention``.
+        Columns return to their defaults or to ``NULL``, but a required column without a default
+        keeps its value. Triggers and listeners for an ``INSERT`` do not run. Child rows are deleted
+        or unlinked, unless their relationship has ``info={"pragmatic_ddd.child": False}``. Any
+        starting event that is not a duplicate begins a new run, even a late or replayed one.
     """
     if type(restart) is not bool:
         raise TypeError(f"restart must be True or False, got {restart!r}")
@@ -57,16 +64,24 @@ def handles(
 ) -> Callable[[MethodT], MethodT]:
     """Mark a saga method that handles the events that its parameter's annotation names.
 
-    An event that has waited for the start is applied in the starting event's transaction. If its
-    method raises an exception, the starting event fails too.
+    The key function finds the instance that an event belongs to::
 
-    A string key must be printable, without surrounding spaces. Write a UUID in lower case with
-    hyphens. A custom id column that rejects the text receives it as a UUID or an integer.
+        @handles(lambda event: event.order_id)
+        def packed(self, event: ParcelPacked) -> None:
+            self.complete()
 
     Args:
         key: Takes the event and returns the saga's id: a string, an integer, a UUID or a typed id.
         if_missing: Whether an event that arrives before the start waits for it, or is counted and
             dropped.
+
+    Notes:
+        An event that has waited for the start is applied in the starting event's transaction. If
+        its method raises an exception, the starting event fails too.
+
+        A string key cannot have surrounding spaces, control characters, line separators,
+        bidirectional overrides or surrogates. Write a UUID in lower case with hyphens. A custom id
+        column that rejects the text receives it as a UUID or an integer.
     """
     if if_missing not in ("wait", "ignore"):
         raise ValueError(f'if_missing must be "wait" or "ignore", got {if_missing!r}')
@@ -76,12 +91,30 @@ def handles(
 class Saga(AggregateRoot):
     """A process that spans transactions. Its ``id`` is the correlation key.
 
-    Its methods take one event, change its state, and call ``collect_event``, ``schedule_event`` or
-    ``complete``. An event that it schedules is a timeout, which only this instance receives.
+    Its methods take one event, change its state, and call ``AggregateRoot.collect_event``,
+    ``AggregateRoot.schedule_event`` or ``Saga.complete``::
 
-    A starting method sees each column's ``default``, but not its ``server_default``. With an async
-    engine, the methods run on the event loop, and must not block. Other code can add, complete or
-    delete a saga through a session, but must retry if a concurrent event causes a conflict.
+        class Fulfillment(Base, Versioned, Saga, name="shop.fulfillment"):
+            __tablename__ = "fulfillments"
+            id: orm.Mapped[str] = orm.mapped_column(sa.String(40), primary_key=True)
+
+            @starts_with(lambda event: event.aggregate_id)
+            def paid(self, event: OrderPaid) -> None:
+                self.collect_event(PackOrder(aggregate_id=self.id))
+
+            @handles(lambda event: event.order_id)
+            def packed(self, event: ParcelPacked) -> None:
+                self.complete()
+
+        router = Router(sagas=[Fulfillment])
+
+    An event that it schedules is a timeout, which only this instance receives. With an async
+    engine, the methods run on the event loop, and must not block.
+
+    Notes:
+        A starting method sees each column's ``default``, but not its ``server_default``. Other code
+        can add, complete or delete a saga through a session, but must retry if a concurrent event
+        causes a conflict.
     """
 
     @classmethod
