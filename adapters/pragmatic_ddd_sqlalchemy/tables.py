@@ -23,6 +23,7 @@ from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import (
     AGGREGATE_INDEX,
     BLOCKING,
     DUE,
+    EVERY_ROW,
     FAILED,
     GENERATED,
     GENERATED_KEYS,
@@ -94,7 +95,8 @@ def outbox_table(
         table = _new_outbox_table(metadata, name, schema)
     optional_name = index_name(table, AGGREGATE_INDEX)
     if aggregate_index and all(index.name != optional_name for index in table.indexes):
-        sa.Index(sa.schema.conv(optional_name), table.c.aggregate_id)
+        every_row = sa.text(EVERY_ROW)
+        sa.Index(sa.schema.conv(optional_name), table.c.aggregate_id, postgresql_where=every_row)
     return table
 
 

@@ -2,8 +2,10 @@
 
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import same_expression
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import LARGE_TABLE_ROWS
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import EVERY_ROW
 from pragmatic_ddd_sqlalchemy.primitives.sql import schema_of
 
 # How far a lookup without the index reads, on each side of a message.
@@ -27,7 +29,8 @@ def needs_aggregate_index(outbox: sa.Table, connection: sa.Connection) -> bool:
 def _has_index(outbox: sa.Table, connection: sa.Connection) -> bool:
     invalid = backend_of(connection.dialect).catalog.invalid_indexes(outbox, connection)
     for index in sa.inspect(connection).get_indexes(outbox.name, schema_of(outbox, connection)):
-        is_partial = f"{connection.dialect.name}_where" in index.get("dialect_options", {})
+        condition = index.get("dialect_options", {}).get(f"{connection.dialect.name}_where")
+        is_partial = condition is not None and not same_expression(str(condition), EVERY_ROW)
         columns = index["column_names"]
         is_by_aggregate = any(columns[: len(leading)] == leading for leading in _LEADING_COLUMNS)
         if is_by_aggregate and not is_partial and index["name"] not in invalid:

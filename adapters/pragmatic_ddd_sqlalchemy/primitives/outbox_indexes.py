@@ -5,7 +5,10 @@ holds the blocking rows: those that are claimed, waiting for a retry, or FAILED.
 SQLite use partial indexes. MySQL and MariaDB have none, so stored generated columns are added and
 indexed after the table is created.
 
-The optional ``aggregate`` index covers all rows. It is meant for an operator's lookups.
+The optional ``aggregate`` index covers all rows, and is meant for an operator's lookups. PostgreSQL
+has no index hints, and would also choose it to find the unsent rows of an aggregate, which reads
+all of that aggregate's history. So there it has the condition ``EVERY_ROW``, which only those
+lookups repeat.
 """
 
 import sqlalchemy as sa
@@ -19,6 +22,7 @@ DUE = "status IN ('PENDING', 'PROCESSING')"
 UNSENT = "status NOT IN ('SENT', 'SKIPPED')"
 BLOCKING = f"{UNSENT} AND (status <> 'PENDING' OR failures > 0 OR claim_token IS NOT NULL)"
 FAILED = "status = 'FAILED'"
+EVERY_ROW = "attempts >= 0"
 
 # Each generated column is NULL for the rows that a partial index would exclude.
 GENERATED = {

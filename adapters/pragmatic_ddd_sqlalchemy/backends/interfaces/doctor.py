@@ -71,11 +71,11 @@ class IDatabaseChecks(Protocol):
     """The checks of one database. None changes anything, or reads a row of the library's tables.
 
     Attributes:
-        create_index: The statement that adds ``{index}`` on ``{column}`` to ``{table}``, without
-            blocking writes if the database can.
+        create_aggregate_index: The statement that adds the optional ``{index}`` to the outbox
+            ``{table}``, without blocking writes if the database can.
     """
 
-    create_index: str = "CREATE INDEX {index} ON {table} ({column})"
+    create_aggregate_index: str = "CREATE INDEX {index} ON {table} (aggregate_id)"
 
     @property
     @abstractmethod

@@ -56,7 +56,9 @@ class MySqlChecks(IDatabaseChecks):
     """REPEATABLE READ is accepted: it is the default, and keeps every guarantee."""
 
     server = MySqlServerChecks()
-    create_index = "CREATE INDEX {index} ON {table} ({column}) ALGORITHM=INPLACE LOCK=NONE"
+    create_aggregate_index = (
+        "CREATE INDEX {index} ON {table} (aggregate_id) ALGORITHM=INPLACE LOCK=NONE"
+    )
 
     def read_only_problems(self, connection: sa.Connection) -> Iterator[Problem]:
         if connection.exec_driver_sql("SELECT @@read_only").scalar() not in (0, "off", "OFF"):

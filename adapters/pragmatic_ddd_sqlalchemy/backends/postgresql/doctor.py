@@ -14,6 +14,7 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import (
     slow_isolation_level,
 )
 from pragmatic_ddd_sqlalchemy.backends.postgresql.autovacuum import missing_settings
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import EVERY_ROW
 
 _INVALID_INDEXES = sa.text("""
 SELECT CAST(CAST(indexrelid AS regclass) AS text) FROM pg_index
@@ -75,7 +76,9 @@ class PostgreSqlChecks(IDatabaseChecks):
     """A failed CREATE INDEX CONCURRENTLY leaves an invalid index."""
 
     server = PostgreSqlServerChecks()
-    create_index = "CREATE INDEX CONCURRENTLY {index} ON {table} ({column})"
+    create_aggregate_index = (
+        f"CREATE INDEX CONCURRENTLY {{index}} ON {{table}} (aggregate_id) WHERE {EVERY_ROW}"
+    )
 
     def index_problems(self, table_name: str, connection: sa.Connection) -> Iterator[Problem]:
         for index in connection.scalars(_INVALID_INDEXES, {"table": table_name}).all():

@@ -70,7 +70,7 @@ def missing_aggregate_index(outbox: sa.Table, connection: sa.Connection) -> Iter
         yield Note(
             f"table {name} is large and has no index on (aggregate_id), so the history of an "
             "aggregate scans it, and the timeline of an event lists only nearby sent events",
-            database.create_index.format(index=index, table=name, column="aggregate_id"),
+            database.create_aggregate_index.format(index=index, table=name),
         )
 
 

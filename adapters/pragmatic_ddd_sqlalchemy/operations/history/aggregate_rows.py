@@ -22,6 +22,7 @@ from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql, by_status
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT, DeliveryReference, TimerSummary
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import EVERY_ROW
 from pragmatic_ddd_sqlalchemy.primitives.sql import RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.sagas.handler import EARLY_HEADER
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
@@ -101,7 +102,8 @@ class AggregateSearch:
     def owns(self, table: sa.Table) -> sa.ColumnElement[bool]:
         """Return the condition for the aggregate's rows."""
         is_of_type = table.c.aggregate_type == self.aggregate_type
-        return is_of_type & table.c.aggregate_id.in_(self._ids)
+        is_owned = is_of_type & table.c.aggregate_id.in_(self._ids)
+        return is_owned & sa.text(EVERY_ROW) if table is self.timers.store.table else is_owned
 
     def stored_ids(self, other_ids: Sequence[str], connection: sa.Connection) -> list[str]:
         """Return which of its own id and the other ids have rows, with a single search."""

@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation, delivered, failed
+from pragmatic_ddd_sqlalchemy import outbox_table
 from pragmatic_ddd_sqlalchemy.store import claims
 from tests.adapters.sqlalchemy.query_plans.statement_costs import (
     PRIMARY,
@@ -121,11 +122,15 @@ def _work(database: BenchDatabase, history: History, sent: int, meter: ICostMete
     return costs
 
 
+def _add_aggregate_index(database: BenchDatabase) -> None:
+    outbox = outbox_table(sa.MetaData(), database.outbox.name, aggregate_index=True)
+    [index] = [index for index in outbox.indexes if index.name == f"{outbox.name}_aggregate"]
+    index.create(database.engine)
+
+
 def _check(database: BenchDatabase, history: History, meter: ICostMeter) -> None:
     if history.has_index:
-        name = database.outbox.name
-        with database.engine.begin() as connection:
-            connection.exec_driver_sql(f"CREATE INDEX {name}_aggregate ON {name} (aggregate_id)")
+        _add_aggregate_index(database)
     short = _work(database, history, _SHORT, meter)
     long = _work(database, history, _LONG, meter)
     grown = {name: (short.most[name], cost) for name, cost in long.most.items()}
@@ -214,6 +219,34 @@ def test_statistics_from_before_a_backlog_was_touched_cause_no_scan_on_postgresq
     assert costs.indexes["dead_letter"] == {PRIMARY, "unsent"}
     for name in ("release", "retry_later"):
         assert costs.indexes[name] == {PRIMARY}, name
+
+
+@pytest.mark.service("postgresql")
+@pytest.mark.parametrize("plans", ["force_custom_plan", "force_generic_plan"])
+def test_a_commit_and_a_send_do_not_use_the_index_by_aggregate_on_postgresql(plans: str) -> None:
+    """A drained backlog leaves the index of unsent rows large, so the other looks cheaper."""
+    with bench_database("postgresql") as database:
+        store = database.store()
+        outbox = database.outbox
+        _add_aggregate_index(database)
+        refill(database, Rows(count=_LONG, prefix="backlog"))
+        with database.engine.begin() as connection:
+            connection.execute(sa.update(outbox).values(status="SENT", sent_at=outbox.c.due_at))
+        history = Rows(count=_BACKLOG, aggregates=1, status="SENT")
+        insert(database, history, Rows(count=20, prefix="waiting"))
+        autocommit = database.engine.execution_options(isolation_level="AUTOCOMMIT")
+        with autocommit.connect() as connection:
+            connection.exec_driver_sql(f"VACUUM ANALYZE {outbox.name}")
+
+        with costs_of(database.engine, database.outbox, PostgreSqlMeter(plans)) as costs:
+            store.store([_an_event("order-0")], reservation=a_reservation())
+            store.store([_an_event("order-0")])
+            store.store([_an_event("order-1")])
+            store.mark_failed(failed(*store.claim_pending(batch_size=_BATCH, lease=A_MINUTE)))
+
+    assert {"insert_one", "take"} <= costs.indexes.keys()
+    assert [name for name, indexes in costs.indexes.items() if "aggregate" in indexes] == []
+    assert costs.most["insert_one"] < _BATCH
 
 
 @pytest.mark.service("postgresql")

@@ -6,8 +6,10 @@ import io
 import threading
 
 import pytest
+import sqlalchemy as sa
 
 from pragmatic_ddd_cli import main
+from pragmatic_ddd_sqlalchemy import outbox_table
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
@@ -82,10 +84,9 @@ class Deployment:
         rows.update_statistics(self._engine)
 
     def add_aggregate_index(self):
-        with self._engine.begin() as connection:
-            connection.exec_driver_sql(
-                "CREATE INDEX outbox_message_aggregate ON outbox_message (aggregate_id)"
-            )
+        outbox = outbox_table(sa.MetaData(), aggregate_index=True)
+        [index] = [index for index in outbox.indexes if index.name == "outbox_message_aggregate"]
+        index.create(self._engine)
 
     def reads_of(self, operations):
         """Run commands and open pages, and return the reads of each."""
