@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 
 import attrs
 
+from pragmatic_ddd.application.diagnosis import Problem, Severity
 from pragmatic_ddd.ports.timers import TimerBacklog
 from pragmatic_ddd_app.display import counted, duration, without_passwords, without_preamble
 from pragmatic_ddd_sqlalchemy.operations import StatusReport, SubscriberStatus
@@ -46,10 +47,13 @@ def find_problems(
     timers: TimerBacklog | None,
     *,
     has_stranded_work: bool = False,
+    destination: Problem | None = None,
 ) -> list[StatusProblem]:
     """Return the problems. The outbox comes first, because everything else waits for it.
 
     Code:
+        other-destination: The outbox sends to another destination than the application's. This is
+            only a warning unless ``doctor`` reports an error. It needs ``--app``.
         failing-sends: Sends fail, and none succeeds, as when the broker is down. This is only a
             warning until a failed message is 5 minutes old, and nothing was sent in that time.
         idle-outbox: Messages have been due for a day, and nothing was sent in that time. The limit
@@ -67,7 +71,7 @@ def find_problems(
         stranded-work: The code has left work behind, for example after a rename, and no other
             process serves it. Only ``status --app`` detects this.
 
-    The first two concern the outbox as a whole:
+    ``failing-sends`` and ``idle-outbox`` concern the outbox as a whole:
 
     - A message that is rejected while others are sent counts only once it is a dead letter.
     - A resent message counts only once its send fails. Unconfirmed messages in ``cdc`` mode do not
@@ -75,7 +79,8 @@ def find_problems(
     - The last success is read from the ``SENT`` rows, or with ``--app`` also from the archive. An
       ``outbox.retention`` below 5 minutes can hide it.
     """
-    problems = list(_of_outbox(outbox, subscribers))
+    problems = [] if destination is None else [_of_destination(destination)]
+    problems += _of_outbox(outbox, subscribers, is_explained=destination is not None)
     if count := outbox.failed + sum(subscriber.failed for subscriber in subscribers):
         detail = f"{'needs' if count == 1 else 'need'} a replay or a skip."
         problems.append(StatusProblem("dead-letters", counted(count, "dead letter"), detail))
@@ -93,8 +98,17 @@ def find_problems(
     return problems
 
 
+def _of_destination(found: Problem) -> StatusProblem:
+    return StatusProblem(
+        "other-destination",
+        "The outbox has another destination.",
+        " ".join(f"{text[0].upper()}{text[1:]}." for text in (found.problem, found.fix)),
+        fails_check=found.severity is Severity.ERROR,
+    )
+
+
 def _of_outbox(
-    outbox: StatusReport, subscribers: Sequence[SubscriberStatus]
+    outbox: StatusReport, subscribers: Sequence[SubscriberStatus], *, is_explained: bool
 ) -> Iterator[StatusProblem]:
     # A worker that runs, but gets none of its work, shows that this is not a gap between two runs.
     is_awaited = any(subscriber.waits_for_outbox for subscriber in subscribers)
@@ -110,11 +124,13 @@ def _of_outbox(
             fails_check=is_idle or outbox.failing_for >= STALLED_AFTER,
         )
     elif is_idle:
+        advice = (
+            "" if is_explained else " If a relay is running, see its log. Otherwise, start one."
+        )
         yield StatusProblem(
             "idle-outbox",
             "The outbox is not sending.",
-            f"It holds {unsent}, and has sent nothing for {duration(outbox.idle_for)}. "
-            "Check that a relay is running.",
+            f"It holds {unsent}, and has sent nothing for {duration(outbox.idle_for)}.{advice}",
         )
 
 

@@ -193,8 +193,8 @@ def resend(
     Requeued rows keep their creation time, so they precede newer events and raise the oldest unsent
     age. They get a new `sent_at`.
 
-    A durable subscriber that already has a later event of the aggregate may drop the resent one.
-    Without a broker, it always does.
+    A durable subscriber that already has a later event of the aggregate gets a lost event late. It
+    does not get one that its service has received before.
 
     A watermark inbox that has moved past a lost event drops it. To apply that event, first add a
     subscriber with `inbox=True` and a `condition` on the missing ids.

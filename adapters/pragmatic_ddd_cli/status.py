@@ -86,13 +86,16 @@ def status(
         if durable is not None and target.is_durable:
             tables = target.subscribers().tables
             target.require(*tables.of_subscribers, tables.timers)  # durable_saga may need no grant
+        other_destination = None if target.app is None else target.app.compare_destination()
         mismatches = None
         if target.app is not None and group in (None, target.app.subscribers.group):
             mismatches = target.app.compare_stored_work()
     if group is not None and not durable:
         raise CommandError(f"found no durable subscriber in group {group!r}")
     is_stranded = any(mismatch.is_stranded for mismatch in mismatches or ())
-    problems = find_problems(report, durable or (), backlog, has_stranded_work=is_stranded)
+    problems = find_problems(
+        report, durable or (), backlog, has_stranded_work=is_stranded, destination=other_destination
+    )
     if as_json:
         items = None if durable is None else list(map(views.subscriber_json, durable))
         others = {

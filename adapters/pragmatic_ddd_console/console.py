@@ -123,7 +123,7 @@ class Console:
             has_subscribers=subscribers is not None,
         )
         self._routes = (
-            OutboxPages(operations, database, subscriber_pages, timers).routes()
+            OutboxPages(operations, database, subscriber_pages, timers, app).routes()
             | JobPages(jobs, operations, subscriber_pages, timers, database).routes()
             | (JobActions(jobs, subscribers, database).routes() if subscribers else {})
             | FailedPage(app, operations, subscriber_pages, timers, database).routes()

@@ -2,12 +2,14 @@
 
 import datetime as dt
 from collections.abc import Sequence
+from typing import Any
 
 import attrs
 from starlette.responses import Response
 
 from pragmatic_ddd.ports import OutboxMode
 from pragmatic_ddd.ports.message_headers import MAX_HEADER_LENGTH
+from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.status_problems import find_problems
 from pragmatic_ddd_console.charts import latency_chart, throughput_chart
 from pragmatic_ddd_console.permissions import if_permitted
@@ -43,6 +45,7 @@ class OutboxPages:
     workers: Workers
     subscribers: SubscriberPages
     timers: TimerOperations | None
+    app: Application[Any] | None
 
     def routes(self) -> Routes:
         """Return the pages by method and path."""
@@ -57,6 +60,7 @@ class OutboxPages:
         status = self.operations.status(limit=5)
         subscribers = self.subscribers.readable(1)
         timers = None if self.timers is None else if_permitted(self.timers.backlog)
+        destination = None if self.app is None else self.app.compare_destination()
         shows_sent = visit.choice("chart", ["sent"]) is not None
         intervals = self._activity(_WINDOWS[window], [] if shows_sent else subscribers or [])
         return visit.render(
@@ -64,7 +68,7 @@ class OutboxPages:
             status=status,
             subscribers=subscribers,
             verb="handled" if subscribers and not shows_sent else "sent",
-            problems=find_problems(status, subscribers or (), timers),
+            problems=find_problems(status, subscribers or (), timers, destination=destination),
             uses_cdc=self.operations.store.mode is not OutboxMode.RELAY,
             intervals=intervals,
             throughput=throughput_chart(intervals),

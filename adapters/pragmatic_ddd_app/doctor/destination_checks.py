@@ -1,7 +1,7 @@
 """Compares an application's destination with that of its outbox, and with the latest receipts.
 
-The destination rule cannot stop a process of a release before 0.8.0, or one with topics for single
-events. Their receipts still show that they have sent rows elsewhere.
+The destination rule cannot stop a process of a release before 0.8.0, and does not protect a service
+with topics for single events. The receipts still show that rows have gone elsewhere.
 """
 
 import datetime as dt
@@ -13,13 +13,18 @@ from collections.abc import Iterable, Iterator
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.diagnosis import Problem, warning
-from pragmatic_ddd.application.outbox.destination.identity import Destination, destination_of
+from pragmatic_ddd.application.diagnosis import Problem, Severity, counted, warning
+from pragmatic_ddd.application.outbox.destination.identity import (
+    Destination,
+    broker_of,
+    destination_of,
+)
 from pragmatic_ddd.application.outbox.destination.rule import decide, inherits, state_without_table
-from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
+from pragmatic_ddd.application.outbox.destination.state import OutboxState
 from pragmatic_ddd.application.periodic import Job
-from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd.errors import OutboxStoreError, PragmaticError
 from pragmatic_ddd_app.wiring.outbox import Wiring
+from pragmatic_ddd_sqlalchemy.errors import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from pragmatic_ddd_sqlalchemy.rows import utc
 from pragmatic_ddd_sqlalchemy.statements.table_sql import database_time
@@ -41,51 +46,115 @@ _MAX_SEND_AGE = dt.timedelta(hours=1)
 def destination_problems(
     wiring: Wiring, group: str | None, connection: sa.Connection
 ) -> Iterator[Problem]:
-    """Yield what a start would meet, for an application with this durable group."""
+    """Yield what a start would meet, and the recent sends that went elsewhere."""
     outbox = wiring.store.table
-    messaging = wiring.messaging
-    local_group = None if messaging.has_broker else group
-    own = destination_of(messaging.inspected, wiring.relay_config, local_group)
+    own = _destination(wiring, group)
     now = database_time(connection, outbox)
     since = now - _MAX_SEND_AGE
+    # Without a stored record, an intended switch would look like a fault.
+    can_judge = own is None
     if own is not None:
-        state = DestinationRow(outbox).read_for_decision(connection, own, started_at=math.inf)
-        if not state.can_store:
-            state = state_without_table(own, state, state, was_admitted=False)
+        state = _state_at_start(own, outbox, connection)
         record = state.record
         if record is not None and record.present != own.name:
-            if own.previous != record.present:
-                yield _change_problem(own, record, state, outbox.fullname)
+            yield from _change_problems(own, state, outbox.fullname)
             return
         if record is not None and not state.last_sent_at:  # earlier rows were not its own
+            can_judge = True
             began_at = record.since if record.retired else record.admitted_at[own.name]
             since = max(since, dt.datetime.fromtimestamp(began_at, dt.UTC))
-    if group is None and own is not None:  # without a record, a switch would look like a fault
-        return
     sends = read_sends(connection, outbox, after=since, until=now, limit=_SAMPLED_ROWS)
-    for _, problem in _sent_elsewhere(wiring, sends):
-        yield problem
+    if can_judge:
+        yield from _sent_without_broker(wiring, sends)
+    if group is not None or own is None:
+        for _, problem in _sent_elsewhere(wiring, sends):
+            yield problem
 
 
-def _change_problem(
-    own: Destination, record: DestinationRecord, state: OutboxState, table: str
-) -> Problem:
+def compare_destination(wiring: Wiring, group: str | None) -> Problem | None:
+    """Return the problem if the outbox sends elsewhere, for ``status`` and the console."""
+    own = _destination(wiring, group)
+    # A service that only consumes may share its database with another service's outbox.
+    if own is None or not wiring.sends or wiring.roles == {"consume"}:
+        return None
+    outbox = wiring.store.table
+    problems: list[Problem] = []
+
+    def compare(connection: sa.Connection) -> None:
+        state = _state_at_start(own, outbox, connection)
+        problems.extend(_change_problems(own, state, outbox.fullname))
+
+    try:
+        wiring.limited_store().inspect(compare)
+    except OutboxStoreError as error:
+        if not is_permission_error(error):
+            raise
+    if not problems:
+        return None
+    if wiring.roles:
+        return problems[0]
+    # Its start is never refused, and its worker may have other settings.
+    return warning(
+        problems[0].problem, "give it the broker and topic of the process that sends its events"
+    )
+
+
+def _destination(wiring: Wiring, group: str | None) -> Destination | None:
+    messaging = wiring.messaging
+    local_group = None if messaging.has_broker else group
+    return destination_of(messaging.inspected, wiring.relay_config, local_group)
+
+
+def _state_at_start(own: Destination, outbox: sa.Table, connection: sa.Connection) -> OutboxState:
+    state = DestinationRow(outbox).read_for_decision(connection, own, started_at=math.inf)
+    if state.can_store:
+        return state
+    return state_without_table(own, state, state, was_admitted=False)
+
+
+def _change_problems(own: Destination, state: OutboxState, table: str) -> Iterator[Problem]:
+    record = state.record
+    if record is None or record.present in (own.name, own.previous):
+        return
     refusal = decide(own, state)
-    # The deploy of a first broker runs doctor before it stops the old release.
-    if refusal is not None and not inherits(own, record.present, state):
-        return refusal.as_problem(table, own)
     problem = f"table {table} sends to {record.present}, but this application sends to {own.name}"
-    if refusal is None and own.name in record.admitted_at:
-        return warning(
+    if record.retired == own.name and not record.has_sent:
+        yield Problem(
+            f"{problem}. A confirmed move has stopped its senders, but has sent nothing yet",
+            "complete that deploy, or stop the new release. The old processes then resume "
+            "within a minute",
+            Severity.WARNING if refusal is None else Severity.ERROR,
+        )
+    # The deploy of a first broker runs doctor before it stops the old release.
+    elif refusal is not None and not inherits(own, record.present, state):
+        yield refusal.as_problem(table, own, has_roles=True)
+    elif refusal is None and own.name in record.admitted_at:
+        yield warning(
             problem,
             "starting it takes the table back. If the other destination was a mistake, stop that "
             "process, and then recover its events with `pragmatic-ddd resend`",
         )
-    return warning(
-        problem,
-        "if you intend that change, stop the old senders before you start it. Otherwise, correct "
-        "its broker and topic, or give it its own outbox table with store=",
-    )
+    else:
+        yield warning(
+            problem,
+            "if you intend that change, stop the old senders before you start it. Otherwise, "
+            "correct its broker and topic, or give it its own outbox table with store=",
+        )
+
+
+def _sent_without_broker(wiring: Wiring, sends: list[Send]) -> Iterator[Problem]:
+    # A custom event manager may wrap one that has no broker.
+    is_known_broker = broker_of(wiring.messaging.inspected) is not None
+    has_used_broker = wiring.messaging.has_broker and any(send.topic for send in sends)
+    direct = [send for send in sends if send.topic is None]
+    if direct and (is_known_broker or has_used_broker):
+        yield warning(
+            f"a process without a broker has sent {counted(len(direct), 'event')} from table "
+            f"{wiring.store.table.fullname} in the last hour, the latest at "
+            f"{direct[0].sent_at:%H:%M:%S} UTC, so the broker's consumers have missed them",
+            "unless you have just added the broker, stop or correct that process, and then "
+            "recover the events with `pragmatic-ddd resend`",
+        )
 
 
 class ReceiptWatch:

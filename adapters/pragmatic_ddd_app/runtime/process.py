@@ -207,7 +207,7 @@ class Runtime:
         self._gate = gate_for(wiring.store, self.manager, wiring.relay_config, metrics)
         if self._gate is not None:
             stack.enter_context(self._gate.holding(self))
-            self._gate.check()
+            self._gate.check(has_roles=True)
 
     def _warn_before_registration(self) -> None:
         """Log the problems that this process's own subscriptions and heartbeats would hide."""

@@ -1,7 +1,8 @@
 """Keeps a repeated event from reaching a new subscriber after a later event of its aggregate.
 
 With a broker, an event counts as repeated only if the group has stored it before, because the
-broker may have lost any other. Without one, the outbox shows that it has been sent before.
+broker may have lost any other. Without one, its receipt shows that it has been stored before. An
+event with another receipt went elsewhere, so it is delivered late, like one that a broker has lost.
 """
 
 from collections.abc import Sequence
@@ -9,6 +10,7 @@ from collections.abc import Sequence
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 
@@ -31,14 +33,14 @@ class LateCopies:
     _batch_positions: dict[str, tuple[int, ...]] = attrs.field(factory=dict, init=False)
 
     def find_resent(self, messages: Sequence[OutboxMessage]) -> None:
-        """Read which of the batch's events the outbox has sent before."""
+        """Read which of the batch's events the outbox has passed to durable subscribers before."""
         ids = [message.message_id for message in messages if message.aggregate_version is not None]
         if self.outbox is None or not ids:
             return
         row = self.outbox.c
-        # A resend keeps the receipt of the first send.
+        # A resend keeps the receipt of the last send.
         query = sa.select(row.message_id, row.id).where(
-            row.message_id.in_(ids), row.receipt.is_not(None)
+            row.message_id.in_(ids), row.receipt == STORED_RECEIPT
         )
         self._resent_outbox_ids = {
             resent.message_id: resent.id for resent in self.connection.execute(query)

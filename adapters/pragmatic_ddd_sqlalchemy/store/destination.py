@@ -161,7 +161,34 @@ class DestinationRow:
         group = self._likely_group(connection, own) if has_group else ""
         named = [(_name_of(send, group, own), send.sent_at.timestamp()) for send in sends]
         record = record_from_receipts(named, state.now)
+        is_newcomer = own is not None and own.name in record.admitted_at.keys() - {record.earliest}
+        if own and is_newcomer and self._has_left_rows(connection, own, group, sends, now):
+            named = [(name, sent_at) for name, sent_at in named if name != own.name]
+            record = record_from_receipts(named, state.now)
         return attrs.evolve(state, record=record, last_sent_at=dict(named))
+
+    def _has_left_rows(
+        self,
+        connection: sa.Connection,
+        own: Destination,
+        group: str,
+        sends: list[Send],
+        now: dt.datetime,
+    ) -> bool:
+        """Return whether a row waits that is older than all those that went to a destination.
+
+        A refused process still sends its own commits, so such receipts prove no admission.
+        """
+        oldest_age = self._oldest_age(connection)
+        if oldest_age is None:
+            return False
+        waiting_since = now - dt.timedelta(seconds=oldest_age)
+        # Under traffic, the latest sends do not reach back that far.
+        earlier = read_sends(connection, self._outbox, until=waiting_since)
+        return not any(
+            send.stored_at <= waiting_since and _name_of(send, group, own) == own.name
+            for send in (*earlier, *sends)
+        )
 
     def _likely_group(self, connection: sa.Connection, own: Destination | None) -> str:
         """A receipt does not name its group, so a registered sender takes it for its own."""
@@ -179,9 +206,13 @@ class DestinationRow:
         return connection.execute(query.order_by(columns.sent_at).limit(1)).first() is not None
 
     def _has_older_rows(self, connection: sa.Connection, started_at: float) -> bool:
+        oldest_age = self._oldest_age(connection)
+        return oldest_age is not None and oldest_age >= time.monotonic() - started_at
+
+    def _oldest_age(self, connection: sa.Connection) -> float | None:
         statement = outbox_dialect(self._outbox, connection.dialect).statements.backlog
         oldest_age = statement.execute(connection).one().oldest_age
-        return oldest_age is not None and float(oldest_age) >= time.monotonic() - started_at
+        return None if oldest_age is None else float(oldest_age)
 
 
 class DestinationRecords:

@@ -32,6 +32,7 @@ class Send:
         topic: The topic on a broker. A receipt does not name a group.
     """
 
+    stored_at: dt.datetime
     sent_at: dt.datetime
     event_type: str
     kind: str
@@ -49,7 +50,7 @@ def read_sends(
 ) -> list[Send]:
     """Return the latest sends up to a time, without those of connectors and custom managers."""
     columns = outbox.c
-    query = sa.select(columns.sent_at, columns.event_type, columns.status, columns.receipt)
+    query = sa.select(*columns["created_at", "sent_at", "event_type", "status", "receipt"])
     query = query.where(columns.sent_at <= until)
     if after is not None:
         query = query.where(columns.sent_at > after)
@@ -58,8 +59,14 @@ def read_sends(
     for row in connection.execute(query.limit(limit)):
         if row.status == OutboxStatus.SENT.value and (target := _parse(row.receipt or "")):
             kind, topic = target
-            sent_at = utc(row.sent_at)
-            sends.append(Send(sent_at=sent_at, event_type=row.event_type, kind=kind, topic=topic))
+            send = Send(
+                stored_at=utc(row.created_at),
+                sent_at=utc(row.sent_at),
+                event_type=row.event_type,
+                kind=kind,
+                topic=topic,
+            )
+            sends.append(send)
     return sends
 
 

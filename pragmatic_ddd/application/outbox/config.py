@@ -123,7 +123,8 @@ class OutboxRelayConfig:
             distinguishes equal topics on two brokers. If it is not set, a name such as
             ``rocketmq:orders`` is derived. Added in 0.8.
         previous_destination: Confirms a move of the outbox from the destination with this name.
-            Added in 0.8.
+            Set it for one deploy only, because it stops that destination's senders in any database
+            that this process opens. Added in 0.8.
     """
 
     poll_interval: dt.timedelta = _duration(dt.timedelta(minutes=5))

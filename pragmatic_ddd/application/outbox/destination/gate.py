@@ -156,15 +156,19 @@ class DestinationGate:
         self._decision = _Decision()
         self._is_logged = False
 
-    def check(self) -> None:
+    def check(self, *, has_roles: bool = False) -> None:
         """Raise ``ConfigurationError`` unless this process may send the rows of other processes.
+
+        Args:
+            has_roles: Whether the error may offer ``roles=[]``, which only an ``Application`` has.
 
         Raises:
             OutboxStoreError: The database failed before the first decision.
         """
         self._refresh_if_due()
         if (refusal := self.refusal) is not None:
-            raise ConfigurationError([str(refusal.as_problem(self._table, self._own))])
+            problem = refusal.as_problem(self._table, self._own, has_roles=has_roles)
+            raise ConfigurationError([str(problem)])
 
     def may_claim(self) -> bool:
         """Like ``check``, but log the refusal once instead of raising it."""
@@ -261,17 +265,30 @@ class DestinationGate:
         wait = rule.record_after_admission(own, state, None).since - state.now
         if record is not None and record.present != own.name:
             _logger.info("table %s now sends to %s, not %s", self._table, own.name, record.present)
-            if wait > 0 and own.previous != record.present:
-                _misuse.always("other-destination").warn(
-                    "a running process was sending the rows of table %s to %s, and this one takes "
-                    "them back for %s: stop the process with the wrong broker or topic, and "
-                    "recover what it has sent with `pragmatic-ddd resend`",
-                    self._table,
-                    record.present,
-                    own.name,
-                )
+            if wait > 0:
+                self._warn_of_displaced_senders(record.present)
         if wait > 0:
             time.sleep(min(wait, rule.HANDOVER_SECONDS))  # the database clock may have stepped back
+
+    def _warn_of_displaced_senders(self, displaced: str) -> None:
+        if self._own.previous == displaced:
+            _misuse.always("destination-moved").warn(
+                "outbox.previous-destination moves table %s from %s to %s, and stops the running "
+                "senders: remove the setting after this deploy. If this is the wrong database, "
+                "stop this process, restart those senders, and use `pragmatic-ddd resend`",
+                self._table,
+                displaced,
+                self._own.name,
+            )
+            return
+        _misuse.always("other-destination").warn(
+            "a running process was sending the rows of table %s to %s, and this one takes them "
+            "back for %s: stop the process with the wrong broker or topic, and recover what it "
+            "has sent with `pragmatic-ddd resend`",
+            self._table,
+            displaced,
+            self._own.name,
+        )
 
     def _keep(self, decision: _Decision) -> None:
         """Let the senders use a decision, and plan the next check."""

@@ -35,7 +35,7 @@ class Reason(enum.Enum):
     """Why the present destination keeps the outbox."""
 
     MOVED = "since a confirmed move"
-    RUNNING = "which has a running sender"
+    RUNNING = f"which had a running sender in the last {LEASE_SECONDS:g} seconds"
     WAITING_ROWS = "for which rows are waiting"
 
 
@@ -46,21 +46,23 @@ class Refusal:
     present: str
     reason: Reason
 
-    def as_problem(self, table: str, own: Destination) -> Problem:
-        """Describe the refusal and its remedies."""
+    def as_problem(self, table: str, own: Destination, *, has_roles: bool = False) -> Problem:
+        """Describe the refusal and its remedies. Only an ``Application`` has roles."""
         problem = (
-            f"table {table} sends to {self.present}, {self.reason.value}, but this process would "
-            f"send its rows to {own.name}, where their subscribers would miss them"
+            f"table {table} sends to {self.present}, {self.reason.value}, and not to {own.name}"
         )
+        move = f"set outbox.previous-destination to {self.present} for one deploy"
         if self.reason is Reason.MOVED:
-            return Problem(problem, "replace this process with one of the new release")
+            fix = (
+                "replace this process. It resumes by itself if the new release stops without "
+                f"having sent anything. To undo a later move, {move}"
+            )
+            return Problem(problem, fix)
+        for_script = ", pass roles=[] in a script," if has_roles else ""
         fix = (
-            "if this is a second service, give it its own outbox table with store=. Otherwise, "
-            "correct its broker, topic and outbox.destination, or pass roles=[] in a script"
+            f"correct the broker and topic{for_script} or give a second service its own outbox "
+            f"table. If you intend to move the outbox, {move}"
         )
-        if self.reason is Reason.RUNNING:
-            fix += f". A sender that was killed counts as running for {LEASE_SECONDS:g} seconds"
-        fix += f". To move the outbox, set outbox.previous-destination to {self.present}"
         return Problem(problem, fix)
 
 
@@ -117,12 +119,11 @@ def record_after_admission(
     if record is None:
         record = DestinationRecord(present=own.name, since=now, admitted_at={own.name: now})
     elif record.present != own.name:
-        # After a move that came to nothing, the retired destination is the earliest one again.
-        is_undone = record.retired == own.name and not record.has_sent
+        since = now + HANDOVER_SECONDS if running_leases(record, now) else now
         record = DestinationRecord(
             present=own.name,
-            since=now + HANDOVER_SECONDS if running_leases(record, now) else now,
-            admitted_at={own.name: 0.0 if is_undone else now, **record.admitted_at},
+            since=since,
+            admitted_at={**record.admitted_at, own.name: _admission_time(own, record, since)},
             retired=None if record.retired == own.name else record.retired,
         )
 
@@ -137,6 +138,24 @@ def record_after_admission(
     if lease_id is not None and leases.get(lease_id, now) - now <= LEASE_SECONDS / 2:
         leases[lease_id] = now + LEASE_SECONDS
     return attrs.evolve(record, leases=leases)
+
+
+def _admission_time(own: Destination, record: DestinationRecord, since: float) -> float:
+    """Return the time from which sends count as those of a destination that takes over.
+
+    It is the end of the handover, because the displaced senders can send until then.
+    """
+    if own.name not in record.admitted_at:
+        # After a move that came to nothing, the retired destination is the earliest one again.
+        is_undone = record.retired == own.name and not record.has_sent
+        return 0.0 if is_undone else since
+    first_admitted_at = record.admitted_at[own.name]
+    # The earlier destination has been sending since the first attempt at this move.
+    is_repeated_move = (
+        own.previous is not None
+        and record.admitted_at.get(own.previous, math.inf) < first_admitted_at
+    )
+    return since if is_repeated_move else first_admitted_at
 
 
 def record_from_receipts(sends: Sequence[tuple[str, float]], now: float) -> DestinationRecord:
@@ -162,7 +181,7 @@ def state_without_table(
     such a destination counts as its lease. Once the result has no record, it never has one again.
     """
     record = first.record
-    if record is None or own.name in record.admitted_at or own.previous in record.admitted_at:
+    if record is None or own.name == record.earliest or own.previous in record.admitted_at:
         return attrs.evolve(latest, record=None)
     for name in record.admitted_at:
         sent_at = latest.last_sent_at.get(name, -math.inf)

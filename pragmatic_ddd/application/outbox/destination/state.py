@@ -26,6 +26,11 @@ class DestinationRecord:
     leases: Mapping[str, float] = attrs.field(factory=dict)
     retired: str | None = None
 
+    @property
+    def earliest(self) -> str:
+        """The destination that was admitted first, and so may always return."""
+        return min(self.admitted_at, key=self.admitted_at.__getitem__)
+
 
 @attrs.frozen(kw_only=True)
 class OutboxState:

@@ -223,6 +223,27 @@ def test_without_a_broker_a_resent_event_does_not_follow_a_later_one(
     assert "withheld from subscriber 'index'" in caplog.text
 
 
+@on_every_database
+def test_resend_delivers_an_event_that_went_elsewhere_late_and_once(app, new_engine):
+    handled = []
+    app.subscriber("index", event_type=Step)(lambda event: handled.append(event.label))
+    with app:
+        change_parcel(app, 1, "first")
+    writer = an_app(new_engine(), roles=[])
+    with writer.session() as session, session.begin():
+        session.get(Parcel, 1).collect_event(Step(aggregate_id=1, label="lost"))
+    sent = {"status": "SENT", "sent_at": app.operations.database_time(), "receipt": "1-0 on typo"}
+    change(app.engine, app.store.table, app.store.table.c.status == "PENDING", **sent)
+
+    with app:
+        change_parcel(app, 1, "last")
+        for _ in range(2):
+            app.operations.resend(since=dt.datetime.now(dt.UTC) - HOUR)
+            idle(app)
+
+    assert handled == ["first", "last", "lost"]
+
+
 def test_the_events_of_a_recreated_aggregate_are_not_withheld(app, database):
     handled = []
     app.subscriber("index", event_type=Step)(lambda event: handled.append(event.label))

@@ -10,6 +10,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus, Registration
+from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, an_app, change, rows, states
@@ -210,7 +211,7 @@ def test_a_resent_event_is_withheld_after_a_later_one(engine, database):
     outbox = an_app(engine).outbox.store
     first, second = (events(label, aggregate_version=1) for label in ("a1", "a2"))
     outbox.store([first[0].message, second[0].message])
-    change(database, outbox.table, outbox.table.c.message_id == "a1", receipt="sent before")
+    change(database, outbox.table, outbox.table.c.message_id == "a1", receipt=STORED_RECEIPT)
     with contextlib.closing(DeliveryTransactions(engine, TABLES, HOUR)) as transactions:
         store = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", HOUR, outbox=outbox.table)
         store.register([SHIP])

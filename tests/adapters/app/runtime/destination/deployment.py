@@ -5,9 +5,13 @@ import datetime as dt
 import itertools
 import json
 import secrets
+import time
+import types
 
+import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.outbox.destination import gate, rule
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, Router
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
@@ -21,6 +25,10 @@ _URLS = {
     "redis": servers.redis_url(),
     "rocketmq": f"rocketmq://{servers.rocketmq_name_server()}",
 }
+
+
+def is_refused(app):
+    return "destination" in app.health().components
 
 
 class Deployment:
@@ -76,6 +84,28 @@ class Deployment:
         app = self.start(program, settings, **options)
         assert self.arrival(self.commit(app)) == program
         return app
+
+    def withdraw_move(self, old_app, old, new):
+        """Start and stop a release that sends nothing, while the old one sends in the handover."""
+
+        def hand_over(_seconds):
+            assert self.arrival(self.commit(old_app)) == old
+
+        settings = {"outbox.previous-destination": self.record()["present"]}
+        clock = types.SimpleNamespace(monotonic=time.monotonic, sleep=hand_over)
+        # The lock keeps the old process from noticing the move before it has sent.
+        with pytest.MonkeyPatch.context() as patch, old_app._lifecycle.runtime._gate._lock:
+            patch.setattr(rule, "HANDOVER_SECONDS", HOUR.total_seconds())
+            patch.setattr(gate, "time", clock)
+            self.start(new, settings).shutdown()
+        eventually(lambda: is_refused(old_app))
+
+    def age_move(self):
+        """Let the time pass for which the old processes wait for their successor."""
+        payload = json.dumps(self.record() | {"since": 0})
+        update = "UPDATE durable_timer SET payload = :payload WHERE outbox = '(destination)'"
+        with self.database.begin() as connection:
+            connection.execute(sa.text(update), {"payload": payload})
 
     def send_eagerly(self, app, program):
         """Another process's relay can take a row that was not claimed on insert, so repeat."""

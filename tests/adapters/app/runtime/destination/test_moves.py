@@ -16,16 +16,13 @@ from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from pragmatic_ddd_sqlalchemy.store.receipts import read_sends
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
+from tests.adapters.app.runtime.destination.deployment import is_refused
 from tests.adapters.sqlalchemy.durable.service import Step, on_postgresql, rows
 from tests.support.databases import user_with
 from tests.support.waiting import eventually
 from tests.support.warning_codes import warning_codes
 
 with_redis = pytest.mark.service("redis")
-
-
-def is_refused(app):
-    return "destination" in app.health().components
 
 
 def hand_wired_relay(deployment, manager_class=InMemoryEventManager):
@@ -62,14 +59,27 @@ def test_a_takeover_becomes_final_while_the_newcomer_runs(deployment, monkeypatc
     assert deployment.try_start("group:shop") is None
 
 
-def test_after_a_confirmed_move_the_old_process_sends_nothing(deployment):
+def test_after_a_confirmed_move_the_old_process_sends_nothing(deployment, caplog):
     old = deployment.serve("group:shop")
 
-    deployment.start("group:billing", {"outbox.previous-destination": "group:shop"})
+    for _ in range(2):
+        deployment.start("group:billing", {"outbox.previous-destination": "group:shop"})
 
+    assert warning_codes(caplog).count("destination-moved") == 1
     eventually(lambda: is_refused(old))
     assert deployment.arrival(deployment.commit(old)) == "group:billing"
     assert deployment.try_start("group:shop") is None
+
+
+def test_a_move_can_be_withdrawn_twice(deployment):
+    old = deployment.serve("group:shop")
+
+    for _ in range(2):
+        deployment.withdraw_move(old, "group:shop", "in-process")
+        label = deployment.commit(old)
+        deployment.age_move()
+
+        assert deployment.arrival(label) == "group:shop"
 
 
 def test_a_hand_wired_relay_claims_nothing(deployment):
@@ -77,8 +87,10 @@ def test_a_hand_wired_relay_claims_nothing(deployment):
     label = deployment.add_waiting_row()
     relay = hand_wired_relay(deployment)
 
-    with pytest.raises(ConfigurationError, match=r"sends to group:shop.* to in-process.*store="):
+    with pytest.raises(ConfigurationError, match=r"sends to group:shop.* to in-process") as refusal:
         relay.run_once()
+    assert "for one deploy" in str(refusal.value)
+    assert "=" not in str(refusal.value)  # it has neither roles= nor store=
     with relay:
         eventually(lambda: "rows are waiting" in relay.check_health().detail)
 

@@ -98,8 +98,26 @@ def test_a_confirmed_move_is_final_and_waits_for_running_senders():
     record = record_after_admission(CONFIRMED, state(leases=RUNNING), None)
 
     assert record == DestinationRecord(
-        present="new", since=NOW + 6, admitted_at={"new": NOW}, retired="old"
+        present="new", since=NOW + 6, admitted_at={"new": NOW + 6}, retired="old"
     )
+
+
+@pytest.mark.parametrize(("old_admitted_at", "expected"), [(1, NOW), (3, 2)])
+def test_a_repeated_move_is_dated_anew_but_a_return_is_not(old_admitted_at, expected):
+    found = state(admitted_at={"old": old_admitted_at, "new": 2})
+
+    assert record_after_admission(CONFIRMED, found, None).admitted_at == {"new": expected}
+
+
+def test_without_the_table_only_the_earliest_destination_is_never_checked_again():
+    first = state("new", admitted_at={"old": 1, "new": 2})
+    latest = attrs.evolve(first, now=NOW + 2, last_sent_at={"old": NOW + 1})
+    earliest = Destination(name="old", derived_name="old")
+
+    found = state_without_table(NEW, first, latest, was_admitted=True)
+
+    assert decide(NEW, found) == Refusal("old", Reason.RUNNING)
+    assert state_without_table(earliest, first, latest, was_admitted=True).record is None
 
 
 @pytest.mark.parametrize(("left", "renewed"), [(16, 16), (15, 30), (-1, 30)])

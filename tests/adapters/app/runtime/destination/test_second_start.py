@@ -1,0 +1,78 @@
+"""A refused hand-wired program sends its own commits. Those receipts must not admit it later."""
+
+import datetime as dt
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.tables import outbox_message
+from tests.adapters.sqlalchemy.durable.service import change, on_every_database
+
+pytestmark = pytest.mark.service("redis")
+
+A_MINUTE = dt.timedelta(minutes=1)
+TO_SHOP = "1-0 on shop{suffix}"
+TO_BILLING = "1-0 on billing{suffix}"
+
+
+def add_row(deployment, minutes_ago, receipt=None, *, sent_minutes_ago=None):
+    """Store a row of the past, which is waiting unless it has a receipt."""
+    label = deployment.add_waiting_row(is_due=False)
+    now = dt.datetime.now(dt.UTC)
+    values = {"created_at": now - minutes_ago * A_MINUTE}
+    if receipt is not None:
+        values["status"] = "SENT"
+        values["sent_at"] = now - (sent_minutes_ago or minutes_ago) * A_MINUTE
+        values["receipt"] = receipt.format(suffix=deployment.suffix)
+    change(deployment.database, outbox_message, outbox_message.c.aggregate_id == label, **values)
+    return label
+
+
+def copy_row(deployment, label, count):
+    row = deployment.row(label)._asdict()
+    del row["id"]
+    copies = [row | {"message_id": f"copy-{n}", "aggregate_id": f"copy-{n}"} for n in range(count)]
+    with deployment.database.begin() as connection:
+        connection.execute(sa.insert(outbox_message), copies)
+
+
+@pytest.fixture(params=["with the table", "without the table"])
+def is_admitted(request, deployment):
+    if request.param == "without the table":
+        deployment.execute("DROP TABLE durable_timer")
+    return lambda program: deployment.try_start(program, durable=False) is not None
+
+
+@on_every_database
+def test_it_is_refused_while_the_same_rows_wait(deployment, is_admitted):
+    add_row(deployment, 30, TO_SHOP)
+    add_row(deployment, 20)
+    copy_row(deployment, add_row(deployment, 10, TO_BILLING), 150)
+
+    assert not is_admitted("redis:billing")
+    assert is_admitted("redis:shop")
+
+
+def test_it_takes_over_once_they_are_sent(deployment, is_admitted):
+    add_row(deployment, 30, TO_SHOP)
+    add_row(deployment, 10, TO_BILLING)
+    add_row(deployment, 20, TO_SHOP, sent_minutes_ago=5)
+
+    assert is_admitted("redis:billing")
+
+
+def test_a_busy_successor_restarts_with_its_own_waiting_row(deployment, is_admitted):
+    add_row(deployment, 30, TO_SHOP)
+    add_row(deployment, 20, TO_BILLING)
+    add_row(deployment, 15)
+    copy_row(deployment, add_row(deployment, 10, TO_BILLING), 150)
+
+    assert is_admitted("redis:billing")
+
+
+def test_a_successor_restarts_while_it_drains_the_backlog(deployment, is_admitted):
+    add_row(deployment, 30, TO_SHOP)
+    add_row(deployment, 20, TO_BILLING, sent_minutes_ago=1)
+    add_row(deployment, 15)
+
+    assert is_admitted("redis:billing")
