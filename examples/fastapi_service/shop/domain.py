@@ -1,10 +1,14 @@
 """The order: its state, its rules and its events."""
 
+from decimal import Decimal
 from typing import Self
 
 import sqlalchemy as sa
-from pragmatic_ddd_app import AggregateRoot, DomainError, DomainEvent, Versioned, invariant
+from pragmatic_ddd import AggregateRoot, DomainError, DomainEvent, invariant, uuid7_text
+from pragmatic_ddd_app import ExactDecimalType, Versioned
 from sqlalchemy import orm
+
+from shop.money import Money
 
 
 class Base(orm.DeclarativeBase):
@@ -16,28 +20,58 @@ class OrderEvent(DomainEvent):
 
 
 class OrderPaid(OrderEvent, name="shop.order.paid"):
-    product: str
+    total: Money
+
+
+class Line(Base):
+    __tablename__ = "order_lines"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    order_id: orm.Mapped[str] = orm.mapped_column(sa.ForeignKey("orders.id"), index=True)
+    product: orm.Mapped[str] = orm.mapped_column(sa.String(40))
+    price: orm.Mapped[Money] = orm.composite(
+        orm.mapped_column("price_amount", ExactDecimalType(12, 2)),
+        orm.mapped_column("price_currency", sa.String(3)),
+    )
 
 
 class Order(Base, Versioned, AggregateRoot, name="shop.order"):
     __tablename__ = "orders"
     id: orm.Mapped[str] = orm.mapped_column(sa.String(40), primary_key=True)
-    product: orm.Mapped[str] = orm.mapped_column(sa.String(40))
     status: orm.Mapped[str] = orm.mapped_column(sa.String(20))
+    total: orm.Mapped[Money] = orm.composite(
+        orm.mapped_column("total_amount", ExactDecimalType(12, 2)),
+        orm.mapped_column("total_currency", sa.String(3)),
+    )
+    # "selectin" loads the lines with the order, so they are readable after the session has closed.
+    lines: orm.Mapped[list[Line]] = orm.relationship(
+        cascade="all, delete-orphan", order_by=Line.id, lazy="selectin"
+    )
 
     @classmethod
-    def place(cls, order_id: str, product: str) -> Self:
-        return cls(id=order_id, product=product, status="unpaid")
+    def create(cls) -> Self:
+        return cls(id=uuid7_text(), status="unpaid", total=Money(Decimal(0), "EUR"))
+
+    def add_line(self, product: str, price: Money) -> None:
+        self._check_unpaid()
+        self.total += price
+        self.lines.append(Line(product=product, price=price))
 
     def pay(self) -> None:
-        if self.status != "unpaid":
-            raise DomainError(f"order {self.id} is already {self.status}")
+        self._check_unpaid()
         self.status = "paid"
-        self.collect_event(OrderPaid(aggregate_id=self.id, product=self.product))
+        self.collect_event(OrderPaid(aggregate_id=self.id, total=self.total))
 
     def pack(self) -> None:
         self.status = "packed"
 
-    @invariant("order {id} needs a product")
-    def has_product(self) -> bool:
-        return self.product.strip() != ""
+    @invariant("an order needs a line")
+    def has_lines(self) -> bool:
+        return len(self.lines) > 0
+
+    @invariant("the total must be at most 1000 EUR, got {total}")
+    def within_limit(self) -> bool:
+        return self.total.amount <= 1000
+
+    def _check_unpaid(self) -> None:
+        if self.status != "unpaid":
+            raise DomainError(f"order {self.id} is already {self.status}")

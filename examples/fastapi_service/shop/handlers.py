@@ -3,7 +3,8 @@
 from datetime import timedelta
 
 import sqlalchemy as sa
-from pragmatic_ddd_app import IUnitOfWork, Router
+from pragmatic_ddd import IUnitOfWork
+from pragmatic_ddd_app import Router
 from sqlalchemy import orm
 
 from shop.domain import Order, OrderPaid

@@ -1,6 +1,6 @@
 """The background jobs. Their fields are stored as JSON, so pass ids instead of personal data."""
 
-from pragmatic_ddd_app import Job
+from pragmatic_ddd import Job
 
 
 class SendReceipt(Job, name="shop.send-receipt"):

@@ -1,6 +1,6 @@
 """Each test gets an empty SQLite database, whatever the environment says, and uses no broker."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -29,5 +29,6 @@ def mailer(outbox: OutboxTester) -> Mock:
 
 
 @pytest.fixture
-def client() -> TestClient:
-    return TestClient(api)
+def client() -> Iterator[TestClient]:
+    with TestClient(api) as client:
+        yield client
