@@ -24,7 +24,8 @@ def implicit_child_notes(roots: Iterable[Mapper[Any]]) -> Iterator[Note]:
     """Name each relationship to children that has no delete cascade and no explicit choice."""
     named: set[Relationship] = set()  # a subclass inherits invariants and relationships
     for root in roots:
-        if not invariants_of(root.class_) or not _try_to_configure(root):
+        cls: type = root.class_
+        if not invariants_of(cls) or not _try_to_configure(root):
             continue
         implicit = [
             relationship
@@ -35,7 +36,7 @@ def implicit_child_notes(roots: Iterable[Mapper[Any]]) -> Iterator[Note]:
         named.update(implicit)
         if implicit:
             yield Note(
-                f"{root.class_.__name__} has an invariant, so its aggregate includes these "
+                f"{cls.__name__} has an invariant, so its aggregate includes these "
                 f"relationships without a delete cascade: {', '.join(map(str, implicit))}; "
                 "its commits can load all their rows, and concurrent inserts conflict",
                 f'pass info={{"{CHILD}": False}} to each relationship that no invariant reads, '
