@@ -5,6 +5,9 @@ expected output, in which `...` matches anything. A block after `<!-- needs: roc
 with that service, and a block after `<!-- not run -->` never runs. With
 `<!-- imports from: examples/fastapi_service -->`, a page can import the packages in that folder.
 
+The blocks after `<!-- file: shop.py -->` form the module `shop`, as they would in a reader's file.
+They cannot use the names of the page's other blocks, but later blocks can use theirs.
+
 A page fails if its code logs a warning or an error. A page that shows a failure on purpose declares
 each message with a comment such as `<!-- logs: subscriber packing ... will retry -->`.
 """
@@ -23,6 +26,7 @@ import attrs
 
 _FENCE = re.compile(r"^```(?P<kind>\S*)[^\n]*\n(?P<body>.*?)^```$", re.MULTILINE | re.DOTALL)
 _COMMENT = re.compile(r"<!-- (needs: (?P<service>[\w-]+)|not run) -->\s*$")
+_FILE = re.compile(r"<!-- file: (?P<module>\S+)\.py -->\s*$")
 _DECLARED_LOG = re.compile(r"<!-- logs: (.+?) -->")
 _IMPORT_FOLDER = re.compile(r"<!-- imports from: (\S+) -->")
 _ROOT = Path(__file__).parents[2]
@@ -40,6 +44,7 @@ class Block:
         is_run: Whether it is run at all.
         is_hidden: Whether it is inside a comment, so that readers do not see it.
         service: What it needs to run, if anything.
+        module: The module that the reader saves it as, if the page says so.
         prints: What it must print, if the page says so.
     """
 
@@ -48,6 +53,7 @@ class Block:
     is_run: bool
     is_hidden: bool
     service: str | None
+    module: str | None
     prints: str | None
 
 
@@ -62,6 +68,7 @@ def _blocks(text: str) -> Iterator[Block]:
         if fence["kind"] != "python":
             continue
         comment = _COMMENT.search(text, 0, fence.start())
+        file = _FILE.search(text, 0, fence.start())
         output = None
         if following is not None and following["kind"] == "text":
             between = text[fence.end() : following.start()]
@@ -72,6 +79,7 @@ def _blocks(text: str) -> Iterator[Block]:
             is_run=comment is None or comment["service"] is not None,
             is_hidden=text.rfind("<!--", 0, fence.start()) > text.rfind("-->", 0, fence.start()),
             service=None if comment is None else comment["service"],
+            module=None if file is None else file["module"],
             prints=output,
         )
 
@@ -95,12 +103,19 @@ def run(page: Path, services: frozenset[str]) -> None:
     text = page.read_text(encoding="utf-8")
     unexpected = _watch_warnings(_DECLARED_LOG.findall(text))
     sys.path.extend(str(_ROOT / folder) for folder in _IMPORT_FOLDER.findall(text))
-    module = sys.modules["page"] = ModuleType("page")  # type hints are looked up in it
+    page_names = _names_of("page")
     for block in python_blocks(page):
         if block.is_run and (block.service is None or block.service in services):
-            _run(block, page, module.__dict__)
+            names = _names_of(block.module or "page")
+            _run(block, page, names)
+            page_names.update(names, __name__="page")
     if unexpected:
         raise AssertionError(f"{page} logged warnings that it does not declare: {unexpected}")
+
+
+def _names_of(module: str) -> dict[str, object]:
+    """Return the namespace of a module, which is registered so that type hints can be resolved."""
+    return vars(sys.modules.setdefault(module, ModuleType(module)))
 
 
 def _watch_warnings(declared: list[str]) -> list[str]:

@@ -94,6 +94,17 @@ def test_a_page_that_prints_something_else_fails_in_a_fork(
     assert "printed\n2\n\ninstead of\n3" in output
 
 
+def test_a_file_cannot_use_the_imports_of_the_rest_of_its_page(preloaded, tmp_path):
+    page = tmp_path / "page.md"
+    file = "<!-- file: shop.py -->\n```python\ndef folder():\n    return os.getcwd()\n```"
+    page.write_text(f"```python\nimport os\n```\n\n{file}\n\n```python\nfolder()\n```\n")
+
+    exit_code, output = run_in_fork(preloaded, page, tmp_path)
+
+    assert exit_code == 1
+    assert "NameError: name 'os' is not defined" in output
+
+
 @pytest.mark.parametrize(
     ("comment", "call", "expected_exit_code", "is_reported"),
     [
