@@ -41,6 +41,7 @@ from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
     SqlAlchemyUnitsOfWork,
     create_sqlite_engine,
+    durable_tables,
     outbox_table,
 )
 
@@ -58,6 +59,8 @@ class Order(AggregateRoot, name="shop.order"):
 
 metadata = sa.MetaData()
 outbox_message = outbox_table(metadata)
+# One of these records the outbox's destination, so that an in-memory run cannot take its events.
+durable_tables(metadata)
 orders = sa.Table(
     "orders",
     metadata,
