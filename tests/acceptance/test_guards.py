@@ -1,6 +1,7 @@
 """The list of guards matches the code. `make guards` runs the mutations."""
 
 import ast
+import re
 
 import pytest
 
@@ -22,6 +23,10 @@ def test_each_guard_occurs_exactly_once_in_the_code(guard: Guard) -> None:
 @pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: f"{guard.promise} {guard.guard}")
 def test_the_code_still_parses_without_a_guard(guard: Guard) -> None:
     assert ast.parse(guard.taken_out(ROOT)).body
+
+
+def test_the_readme_defines_every_label() -> None:
+    assert tuple(re.findall(r"^\| (G\d+): ", README.read_text(), re.MULTILINE)) == PROMISES
 
 
 def test_the_readme_lists_every_guard_and_no_other() -> None:
