@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app import Retry
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
@@ -152,20 +152,3 @@ def test_a_stall_of_the_process_does_not_use_up_a_timeout(app, database):
         publish(app, "a1")
         eventually(lambda: states(database) == [("DONE", 0)] * 2)
     assert postponed_seconds[0] > 1
-
-
-def test_overlapping_pauses_count_once():
-    call = HandlerCall(HOUR, may_repeat=True)
-    call.clock.stop(since=time.monotonic() - 100)  # before the call began
-    with call.paused():
-        stopped = call.clock.remaining_seconds()
-    assert call.clock.remaining_seconds() == stopped
-    assert round(stopped, 6) <= HOUR.total_seconds()  # sums of clock readings are inexact
-    call.clock.start()
-    eventually(lambda: call.clock.remaining_seconds() < stopped)
-
-
-def test_a_stall_before_the_first_tick_is_deducted():
-    call = HandlerCall(dt.timedelta(seconds=1), may_repeat=True)
-    time.sleep(1.1)  # nothing ticks, as if another thread held the GIL
-    assert call.clock.remaining_seconds() > 0

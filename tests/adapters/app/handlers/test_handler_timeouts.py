@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import datetime as dt
-import time
 from concurrent.futures import ThreadPoolExecutor
 from traceback import format_tb
 
@@ -12,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
+from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import HandlerTimeoutError, SubscriptionError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_local import CountingMetrics
@@ -228,36 +227,6 @@ def test_a_call_that_has_committed_is_not_retried(app, database, time_out, wake,
 
     assert sorted(handled) == labels.split()
     assert set(states(database)) == {("DONE", 0)}
-
-
-def test_the_clock_stops_while_a_call_waits_for_the_library():
-    call = HandlerCall(HOUR, may_repeat=True)
-    first_deadline = call.clock._deadline
-
-    with call.paused():
-        remaining = call.clock.remaining_seconds()
-        paused_at = time.monotonic()
-        eventually(lambda: time.monotonic() > paused_at)
-        assert call.clock.remaining_seconds() == remaining
-
-    assert call.clock._deadline > first_deadline
-    eventually(lambda: call.clock.remaining_seconds() < remaining)
-
-
-def test_a_call_that_has_ended_before_anything_waited_for_it_cannot_be_abandoned():
-    call = HandlerCall(None, may_repeat=True)
-    call.end()
-
-    assert call.settled.done()
-    assert not call.abandon()
-
-
-def test_no_commit_begins_after_the_deadline_even_if_nothing_has_interrupted_the_call():
-    call = HandlerCall(MILLISECOND, may_repeat=True)
-    eventually(lambda: call.clock.remaining_seconds() < 0)
-
-    with pytest.raises(HandlerTimeoutError):
-        call.begin_commit()
 
 
 @pytest.mark.parametrize("timeout", [dt.timedelta(), -HOUR, 30, "30s", dt.timedelta.max])

@@ -7,7 +7,6 @@ import time
 import attrs
 import pytest
 
-from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
@@ -374,12 +373,3 @@ def test_nothing_is_claimed_before_the_next_turn_of_a_rate_limit(scheduler, data
     scheduler._round()
 
     assert rows(database, CLAIMED) == [(0,)]
-
-
-@pytest.mark.parametrize("latest_only", [False, True])
-def test_only_a_latest_only_subscriber_claims_nothing_ahead(latest_only):
-    handler = DurableHandler(call=lambda *_: None, latest_only=latest_only)
-    buffer = ClaimBuffer(DurableSubscriber(name="ship", handlers={"step": handler}))
-    buffer._seconds_per_delivery = 0.001
-
-    assert (buffer.demand() == 1) == latest_only

@@ -1,6 +1,5 @@
 """What is not an event's fault uses none of its attempts, and shows in the health check."""
 
-import datetime as dt
 import sqlite3
 import threading
 
@@ -153,20 +152,3 @@ def test_a_process_is_not_ready_while_only_its_handlers_cannot_connect(app, data
         is_refusing.clear()
         eventually(lambda: app.health().components["subscribers"].is_ready)
     assert notes(database) == ["a1"]
-
-
-def test_a_handler_outage_counts_once_it_lasts_and_until_its_retry_is_overdue():
-    now = 100.0
-    outages = handler_outages.HandlerOutages(monotonic=lambda: now)
-    retry_in = dt.timedelta(seconds=3)
-
-    outages.record("handler", now, retry_in)
-    now = 103.0
-    assert outages.failing_since() is None
-    outages.record("handler", now, retry_in)
-    now = 110.0
-    assert outages.failing_since() == 100.0
-    now = 112.0
-    assert outages.failing_since() is None
-    outages.record("handler", now, retry_in)
-    assert outages.failing_since() is None

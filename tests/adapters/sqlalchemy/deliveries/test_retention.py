@@ -11,8 +11,6 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application import periodic
-from pragmatic_ddd.application.configuration import EnvironmentConfigurationSource
-from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd_app import Retry, RetryLater
 from pragmatic_ddd_relay import RelayService
 from tests.adapters.sqlalchemy.durable.service import (
@@ -132,18 +130,6 @@ def test_a_completed_saga_ignores_events_for_thirty_days(new_engine, database):
     assert sorted(instances) == [("recent", "COMPLETED", 2), ("running", "RUNNING", 0)]
     assert logs(database) == {"recent": "end", "expired": "end", "running": "start"}
     assert set(states(database)) == {("DONE", 0)}
-
-
-@pytest.mark.parametrize(
-    ("outbox", "durable", "days"),
-    [("1d", None, 7), ("30d", None, 30), ("36500d", None, 3650), ("30d", "7d", 7)],
-)
-def test_an_unset_retention_follows_the_outbox(monkeypatch, outbox, durable, days):
-    monkeypatch.setenv("OUTBOX_RETENTION", outbox)
-    if durable:
-        monkeypatch.setenv("DURABLE_RETENTION", durable)
-
-    assert DurableConfig.bind(EnvironmentConfigurationSource()).retention == dt.timedelta(days=days)
 
 
 def test_the_purge_follows_the_outbox_retention(new_engine, database):

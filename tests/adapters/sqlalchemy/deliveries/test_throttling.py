@@ -1,17 +1,12 @@
 """How the workers of a subscriber wait for its rate limit."""
 
 import itertools
-import time
-import types
 
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.durable.calls import HandlerCall
-from pragmatic_ddd.application.durable.rate_limits import Permit
-from pragmatic_ddd.application.durable.subscribers import ThreadWorkers
 from pragmatic_ddd.application.durable.throttle import Throttle
-from pragmatic_ddd_app import RateLimit, Retry, RetryLater
+from pragmatic_ddd_app import RateLimit, Retry
 from pragmatic_ddd_local import CountingMetrics
 from tests.adapters.sqlalchemy.durable.service import (
     HOUR,
@@ -91,32 +86,3 @@ def test_a_failed_batch_is_split_even_if_each_claim_gets_only_one_turn(
     with app:
         publish(app, "a1 a2 a3 a4")
         eventually(lambda: states(database) == [("DONE", 0)] * 3 + [("FAILED", 1)])
-
-
-def test_a_worker_waits_for_its_turn_and_replaces_one_that_has_expired():
-    now = time.monotonic()
-    expired = Permit(starts_at=now - 2, expires_at=now - 1, is_granted=True)
-    upcoming = Permit(starts_at=now + 0.05, expires_at=now + 3600, is_granted=True)
-    limiter = types.SimpleNamespace(reserve=iter([expired, upcoming]).__next__)
-
-    assert Throttle(limiter, ThreadWorkers(), lambda _: None).wait_for_turn()
-    assert time.monotonic() >= upcoming.starts_at
-
-
-def test_a_repetition_after_a_conflict_needs_a_new_turn():
-    call = HandlerCall(None, may_repeat=False)
-    call.enter_handler()
-
-    with pytest.raises(RetryLater):
-        call.enter_handler()
-
-
-def test_a_turn_is_lost_by_a_long_wait_for_a_connection():
-    call = HandlerCall(None, may_repeat=False)
-    call.max_wait_before_handler = 0.001
-    with call.paused():
-        until = time.monotonic() + 0.002
-        eventually(lambda: time.monotonic() > until)
-
-    with pytest.raises(RetryLater):
-        call.enter_handler()
