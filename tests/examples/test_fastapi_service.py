@@ -79,7 +79,7 @@ class Project:
     @contextmanager
     def served(self) -> Iterator[httpx.Client]:
         with self.started("uvicorn", "shop.api:api", "--port=0"):
-            address = self.wait_for_log("uvicorn", r"running on (\S+) ")
+            address = self.wait_for_log("uvicorn", r"Uvicorn running on (\S+) ")
             with httpx.Client(base_url=address, timeout=60, trust_env=False) as client:
                 yield client
 
