@@ -21,6 +21,7 @@ extensions = [
     "sphinx.ext.doctest",
     "sphinx.ext.intersphinx",
     "sphinx.ext.napoleon",
+    "import_paths",
     "readable_api",
 ]
 # Source links add a page for each module, which is slow. `make docs QUICK=1` omits them.
@@ -31,7 +32,8 @@ exclude_patterns = ["adr/template.md"]
 myst_enable_extensions = ["colon_fence", "deflist", "fieldlist"]
 myst_heading_anchors = 3
 
-autodoc_default_options = {"members": True, "show-inheritance": True}
+# A default for "members" would override the lists of members in the pages.
+autodoc_default_options = {"show-inheritance": True}
 autodoc_member_order = "bysource"
 autodoc_typehints = "signature"
 napoleon_google_docstring = True

@@ -14,7 +14,9 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import attrs
+from docutils import nodes
 from sphinx.application import Sphinx
+from sphinx.pycode import ModuleAnalyzer
 
 _CLASS_OR_MEMBER = re.compile(r"``([A-Z]\w*[a-z]\w*(?:\.\w+)?)``")
 _FUNCTION = re.compile(r"``([a-z]+(?:_[a-z]+)+)``")
@@ -30,10 +32,20 @@ class _Code:
 
 def setup(app: Sphinx) -> dict[str, bool]:
     """Register the hooks."""
+    app.connect("source-read", _omit_overloads_of_execute)
     app.connect("autodoc-before-process-signature", _replace_defaults)
     app.connect("autodoc-process-signature", _omit_protocol_arguments)
     app.connect("autodoc-process-docstring", _link_names, priority=600)  # after napoleon
+    app.connect("object-description-transform", _omit_object_base)
     return {"parallel_read_safe": True}
+
+
+def _omit_overloads_of_execute(_app: Sphinx, page: str, _source: list[str]) -> None:
+    """Let the page give one signature. Autodoc prefers the overloads, which fill two screens."""
+    if page == "reference/api/index":
+        analyzer = ModuleAnalyzer.for_module("pragmatic_ddd_app.application")
+        analyzer.analyze()
+        analyzer.overloads.pop("Application.execute", None)
 
 
 def _replace_defaults(_app: Sphinx, function: Callable[..., object], *_: object) -> None:
@@ -42,8 +54,10 @@ def _replace_defaults(_app: Sphinx, function: Callable[..., object], *_: object)
         return
     signature = inspect.signature(function)
     parameters = [
-        one if one.default is one.empty else one.replace(default=_Code(_default(function, one)))
-        for one in signature.parameters.values()
+        parameter
+        if parameter.default is parameter.empty
+        else parameter.replace(default=_Code(_default(function, parameter)))
+        for parameter in signature.parameters.values()
     ]
     vars(function)["__signature__"] = signature.replace(parameters=parameters)
 
@@ -79,6 +93,12 @@ def _omit_protocol_arguments(
 ) -> tuple[str, str] | None:
     """Hide the ``(*args, **kwargs)`` of a protocol, which cannot be instantiated."""
     return ("", "") if Protocol in getattr(documented, "__bases__", ()) else None
+
+
+def _omit_object_base(_app: Sphinx, _domain: str, _kind: str, content: nodes.Element) -> None:
+    """Hide the line that says that a class has no base."""
+    if content.children and content[0].astext() == "Bases: object":
+        del content[0]
 
 
 def _link_names(*arguments: Any) -> None:  # noqa: ANN401  # the last is the list of lines

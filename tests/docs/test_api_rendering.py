@@ -48,7 +48,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> str:
     pytest.importorskip("sphinx")
     folder = tmp_path_factory.mktemp("docs")
     (folder / "sample.py").write_text(_SOURCE)
-    (folder / "index.rst").write_text("API\n===\n\n.. automodule:: sample\n")
+    (folder / "index.rst").write_text("API\n===\n\n.. automodule:: sample\n   :members:\n")
 
     done = subprocess.run(
         [sys.executable, "-m", "sphinx", "-W", "-q", "-c", _DOCS, ".", "html"],
