@@ -14,6 +14,19 @@ _FROM_IMPORT = re.compile(r"from (pragmatic_ddd[\w.]*) import (\([^)]*\)|[\w, *]
 _MODULE_IMPORT = re.compile(r"\bimport (pragmatic_ddd(?:\w|\.\w)*)")
 _COMMENT_OR_ALIAS = re.compile(r" #.*| as \w+")
 _IMPORTED_FOR_SIDE_EFFECTS = {"pragmatic_ddd_sqlalchemy.autogenerate"}
+_FIRST_PAGES = (
+    "README*.md",
+    "docs/tutorial/*.md",
+    "examples/fastapi_service/**/*.md",
+    "examples/fastapi_service/**/*.py",
+)
+_MODULES_OF_A_SERVICE = {
+    "pragmatic_ddd",
+    "pragmatic_ddd_app",
+    "pragmatic_ddd_pytest",
+    "pragmatic_ddd_sqlalchemy.autogenerate",
+    "pragmatic_ddd_sqlalchemy.migrations",
+}
 
 
 @pytest.fixture(scope="module")
@@ -40,6 +53,18 @@ def test_pages_import_only_public_names(public):
     ]
 
     assert private == [], "import a public name, or add this one to the __all__ of its package"
+
+
+def test_a_service_imports_from_few_modules():
+    others = [
+        f"{page.relative_to(ROOT)} imports {path}"
+        for pattern in _FIRST_PAGES
+        for page in ROOT.glob(pattern)
+        for path in _imports(page.read_text(encoding="utf-8"))
+        if path.partition(":")[0] not in _MODULES_OF_A_SERVICE
+    ]
+
+    assert others == [], "export the name from pragmatic_ddd or pragmatic_ddd_app"
 
 
 @pytest.mark.parametrize(

@@ -16,16 +16,20 @@ def _own_modules():
 
 
 def import_for_models():
+    core = importlib.import_module("pragmatic_ddd")
+
+    assert all(getattr(core, name) for name in core.__all__)
+    assert len(_own_modules()) <= 58, len(_own_modules())
     from pragmatic_ddd_app import AggregateRoot, DomainEvent  # noqa: F401
 
     assert "pragmatic_ddd_sqlalchemy.on_import.alembic_detection" in sys.modules
     assert "pragmatic_ddd_sqlalchemy.on_import.entity_defaults" in sys.modules
     from pragmatic_ddd_app import Versioned  # noqa: F401
 
-    assert len(_own_modules()) <= 80, len(_own_modules())
+    assert len(_own_modules()) <= 72, len(_own_modules())
     from pragmatic_ddd_app import ExactDecimalType, map_aggregate  # noqa: F401
 
-    assert len(_own_modules()) <= 160, len(_own_modules())
+    assert len(_own_modules()) <= 147, len(_own_modules())
 
 
 def handle_a_job_and_an_event(url):
