@@ -21,6 +21,7 @@ _EXPORTING_MODULES = (
     "adapters/*/__init__.py",
     "adapters/*/column_types/__init__.py",
     "adapters/pragmatic_ddd_sqlalchemy/errors.py",
+    "adapters/pragmatic_ddd_sqlalchemy/migrations.py",
 )
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
