@@ -13,7 +13,7 @@ from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
-from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import EVERY_ROW, UNSENT
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import UNSENT, every_row
 from pragmatic_ddd_sqlalchemy.rows import truncated
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
@@ -142,8 +142,8 @@ class FilterSql:
             yield sa.text(f"({choices})")
         if self._is_unsent(where):
             yield sa.text(UNSENT)
-        elif where.aggregate_id is not None:
-            yield sa.text(EVERY_ROW)
+        elif where.aggregate_id is not None and "receipt" in columns:  # not a timer or a delivery
+            yield every_row(self.table)
         for name in ("event_type", "aggregate_type", "aggregate_id"):
             if (key := getattr(where, name)) is not None:
                 yield columns[name] == key

@@ -37,6 +37,11 @@ GENERATED_KEYS = {
 }
 
 
+def every_row(outbox: sa.Table) -> sa.ColumnElement[bool]:
+    """Return ``EVERY_ROW`` for a query. With a parameter, it would not match the index."""
+    return outbox.c.attempts >= sa.literal_column("0")
+
+
 def index_name(table: sa.Table, suffix: str) -> str:
     """Return the name of the table's index with this suffix, such as ``due``."""
     return f"{table.name}_{suffix}"

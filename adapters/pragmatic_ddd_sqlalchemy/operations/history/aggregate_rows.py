@@ -22,7 +22,7 @@ from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.selection import UNFINISHED, SubscriberSql, by_status
 from pragmatic_ddd_sqlalchemy.durable.rows import EARLY_EVENT, DeliveryReference, TimerSummary
 from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key
-from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import EVERY_ROW
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import every_row
 from pragmatic_ddd_sqlalchemy.primitives.sql import RowT, as_rows, column_names
 from pragmatic_ddd_sqlalchemy.sagas.handler import EARLY_HEADER
 from pragmatic_ddd_sqlalchemy.statements.table_access import has_tables
@@ -103,7 +103,7 @@ class AggregateSearch:
         """Return the condition for the aggregate's rows."""
         is_of_type = table.c.aggregate_type == self.aggregate_type
         is_owned = is_of_type & table.c.aggregate_id.in_(self._ids)
-        return is_owned & sa.text(EVERY_ROW) if table is self.timers.store.table else is_owned
+        return is_owned & every_row(table) if table is self.timers.store.table else is_owned
 
     def stored_ids(self, other_ids: Sequence[str], connection: sa.Connection) -> list[str]:
         """Return which of its own id and the other ids have rows, with a single search."""

@@ -459,6 +459,18 @@ def test_a_time_filter_applies_to_the_enqueuing_and_not_to_the_relaying(service)
     assert (matched(until=between), matched(since=between)) == (old, new)
 
 
+def test_a_filter_by_key_finds_a_job_at_every_stage(service):
+    queued = service.enqueue(Newsletter(aggregate_id="key"))
+    service.relay()
+    unsent = service.enqueue(Newsletter(aggregate_id="key"))
+    scheduled = service.enqueue(Receipt(aggregate_id="key"), after=HOUR)
+    service.enqueue(Newsletter(aggregate_id="another key"))
+
+    report = service.app.jobs.cancel(MessageFilter(aggregate_id="key"), **WHY, dry_run=True)
+
+    assert sorted(report.matched) == sorted(queued + unsent + scheduled)
+
+
 def test_domain_events_are_refused(service, cli):
     publish(service.app, "a1")
     ping = Ping(aggregate_id="host")
