@@ -194,7 +194,7 @@ def resend(
     age. They get a new `sent_at`.
 
     A durable subscriber that already has a later event of the aggregate gets a lost event late. It
-    does not get one that its service has received before.
+    does not get one that was stored before for its service's durable subscribers.
 
     A watermark inbox that has moved past a lost event drops it. To apply that event, first add a
     subscriber with `inbox=True` and a `condition` on the missing ids.

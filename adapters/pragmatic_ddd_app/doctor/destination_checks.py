@@ -51,22 +51,21 @@ def destination_problems(
     own = _destination(wiring, group)
     now = database_time(connection, outbox)
     since = now - _MAX_SEND_AGE
-    # Without a stored record, an intended switch would look like a fault.
-    can_judge = own is None
+    has_only_receipts = False
     if own is not None:
         state = _state_at_start(own, outbox, connection)
         record = state.record
         if record is not None and record.present != own.name:
             yield from _change_problems(own, state, outbox.fullname)
             return
-        if record is not None and not state.last_sent_at:  # earlier rows were not its own
-            can_judge = True
-            began_at = record.since if record.retired else record.admitted_at[own.name]
-            since = max(since, dt.datetime.fromtimestamp(began_at, dt.UTC))
+        has_only_receipts = record is None or bool(state.last_sent_at)
+        if record is not None and not has_only_receipts:  # earlier rows were not its own
+            since = max(since, dt.datetime.fromtimestamp(record.admitted_at[own.name], dt.UTC))
     sends = read_sends(connection, outbox, after=since, until=now, limit=_SAMPLED_ROWS)
-    if can_judge:
-        yield from _sent_without_broker(wiring, sends)
-    if group is not None or own is None:
+    while has_only_receipts and sends and sends[-1].topic is None:
+        sends.pop()  # they precede the first use of the broker
+    yield from _sent_without_broker(wiring, sends)
+    if group is not None or own is None:  # without a record, a switch would look like a fault
         for _, problem in _sent_elsewhere(wiring, sends):
             yield problem
 

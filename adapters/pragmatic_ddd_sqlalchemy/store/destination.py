@@ -39,6 +39,7 @@ from pragmatic_ddd_sqlalchemy.store.receipts import GROUP, Send, read_sends
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _MARKER = "(destination)"  # A stored format: see ADR 0040.
+_CLOCK_ERROR = dt.timedelta(milliseconds=2)  # SQLite rounds times and ages to milliseconds
 _PAYLOAD = "SELECT payload FROM {table} WHERE owner_key = :owner_key AND name = :name"
 
 
@@ -161,34 +162,34 @@ class DestinationRow:
         group = self._likely_group(connection, own) if has_group else ""
         named = [(_name_of(send, group, own), send.sent_at.timestamp()) for send in sends]
         record = record_from_receipts(named, state.now)
-        is_newcomer = own is not None and own.name in record.admitted_at.keys() - {record.earliest}
-        if own and is_newcomer and self._has_left_rows(connection, own, group, sends, now):
-            named = [(name, sent_at) for name, sent_at in named if name != own.name]
+        if own is not None and own.name in record.admitted_at.keys() - {record.earliest}:
+            if self._has_left_rows(connection, own, group, sends):
+                named = [(name, sent_at) for name, sent_at in named if name != own.name]
             record = record_from_receipts(named, state.now)
         return attrs.evolve(state, record=record, last_sent_at=dict(named))
 
     def _has_left_rows(
-        self,
-        connection: sa.Connection,
-        own: Destination,
-        group: str,
-        sends: list[Send],
-        now: dt.datetime,
+        self, connection: sa.Connection, own: Destination, group: str, sends: list[Send]
     ) -> bool:
-        """Return whether a row waits that is older than all those that went to a destination.
+        """Return whether a waiting row is older than all that ``own`` has sent in its last turn.
 
         A refused process still sends its own commits, so such receipts prove no admission.
         """
         oldest_age = self._oldest_age(connection)
         if oldest_age is None:
             return False
-        waiting_since = now - dt.timedelta(seconds=oldest_age)
+        # The time is read after the age, so that the rows of the same commit count as older.
+        now = database_time(connection, self._outbox)
+        waiting_since = now - dt.timedelta(seconds=oldest_age) + _CLOCK_ERROR
         # Under traffic, the latest sends do not reach back that far.
         earlier = read_sends(connection, self._outbox, until=waiting_since)
-        return not any(
-            send.stored_at <= waiting_since and _name_of(send, group, own) == own.name
-            for send in (*earlier, *sends)
-        )
+        for send in sorted([*earlier, *sends], key=lambda send: send.sent_at, reverse=True):
+            name = _name_of(send, group, own)
+            if name == own.name and send.stored_at <= waiting_since:
+                return False
+            if name != own.name and not own.shares_broker(name):
+                break
+        return True
 
     def _likely_group(self, connection: sa.Connection, own: Destination | None) -> str:
         """A receipt does not name its group, so a registered sender takes it for its own."""

@@ -40,6 +40,11 @@ class Destination:
     previous: str | None = None
     group: str | None = None
 
+    def shares_broker(self, name: str) -> bool:
+        """Return whether a derived name can be a topic that this service had for single events."""
+        kind = (self.derived_name or "").partition(":")[0]
+        return kind in _BROKERS.values() and name.startswith(f"{kind}:")
+
 
 def destination_of(
     publisher: object, config: OutboxRelayConfig, local_group: str | None = None

@@ -49,19 +49,20 @@ class Refusal:
     def as_problem(self, table: str, own: Destination, *, has_roles: bool = False) -> Problem:
         """Describe the refusal and its remedies. Only an ``Application`` has roles."""
         problem = (
-            f"table {table} sends to {self.present}, {self.reason.value}, and not to {own.name}"
+            f"table {table} sends to {self.present}, {self.reason.value}, but this process sends "
+            f"to {own.name}"
         )
         move = f"set outbox.previous-destination to {self.present} for one deploy"
         if self.reason is Reason.MOVED:
             fix = (
-                "replace this process. It resumes by itself if the new release stops without "
-                f"having sent anything. To undo a later move, {move}"
+                "replace this process, or stop the new release. If that has already sent events, "
+                f"a rollback must {move}"
             )
             return Problem(problem, fix)
-        for_script = ", pass roles=[] in a script," if has_roles else ""
+        for_script = ", pass roles=[] in a script," if has_roles else ","
         fix = (
-            f"correct the broker and topic{for_script} or give a second service its own outbox "
-            f"table. If you intend to move the outbox, {move}"
+            f"correct its broker, topic or outbox.destination{for_script} or give a second service "
+            f"its own outbox table. If you intend to move the outbox, {move}"
         )
         return Problem(problem, fix)
 
@@ -181,7 +182,7 @@ def state_without_table(
     such a destination counts as its lease. Once the result has no record, it never has one again.
     """
     record = first.record
-    if record is None or own.name == record.earliest or own.previous in record.admitted_at:
+    if record is None or _has_sent_as_owner(own, record) or own.previous in record.admitted_at:
         return attrs.evolve(latest, record=None)
     for name in record.admitted_at:
         sent_at = latest.last_sent_at.get(name, -math.inf)
@@ -192,6 +193,13 @@ def state_without_table(
         return attrs.evolve(latest, record=record)
     is_provisional = latest.now < first.now + PROVISIONAL_SECONDS
     return attrs.evolve(latest, record=record if is_provisional else None, has_older_rows=False)
+
+
+def _has_sent_as_owner(own: Destination, record: DestinationRecord) -> bool:
+    """Return whether receipts show an owner. A refused process also sends its own commits."""
+    others = record.admitted_at.keys() - {own.name}
+    is_one_service = own.name in record.admitted_at and all(map(own.shares_broker, others))
+    return own.name == record.earliest or is_one_service
 
 
 def running_leases(record: DestinationRecord, now: float) -> dict[str, float]:

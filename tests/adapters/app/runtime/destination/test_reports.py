@@ -126,6 +126,21 @@ def test_doctor_reports_sends_without_the_broker(deployment, choice, stray):
 
 
 @with_redis
+@pytest.mark.parametrize("has_table", [True, False])
+def test_doctor_reports_a_stray_between_two_runs_after_a_confirmed_move(deployment, has_table):
+    if not has_table:
+        deployment.execute("DROP TABLE durable_timer")
+    deployment.serve("redis:old", durable=False).shutdown()
+    confirmed = {"outbox.previous-destination": f"redis:old{deployment.suffix}"}
+    deployment.serve("redis:shop", confirmed, durable=False).shutdown()
+    deployment.serve("in-process").shutdown()
+
+    [problem] = findings(deployment.serve("redis:shop", durable=False))
+
+    assert problem.startswith("a process without a broker has sent 1 event")
+
+
+@with_redis
 def test_doctor_accepts_the_sends_before_a_first_broker(deployment):
     deployment.serve("group:shop").shutdown()
 

@@ -4,9 +4,16 @@ import datetime as dt
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
 
+from pragmatic_ddd.application.outbox import EagerOutboxPublisher, EventEncoding, OutboxRelay
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox, SqlAlchemyOutboxStore, make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
-from tests.adapters.sqlalchemy.durable.service import change, on_every_database
+from tests.adapters.sqlalchemy.durable.service import Step, change, on_every_database
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")
 
@@ -51,6 +58,59 @@ def test_it_is_refused_while_the_same_rows_wait(deployment, is_admitted):
 
     assert not is_admitted("redis:billing")
     assert is_admitted("redis:shop")
+
+
+def test_a_real_stray_is_refused_at_each_start(deployment, is_admitted):
+    def run_stray():
+        store = SqlAlchemyOutboxStore(make_sqlite_safe(deployment.new_engine()))
+        serializer = OrjsonEventSerializer(EventTypeRegistry(Step))
+        events = InMemoryEventManager(serializer)
+        events.register_subscriber("note", Step, lambda _: None)
+        engine = store.engine
+        eager = EagerOutboxPublisher(store=store, publisher=events)
+        encoding = EventEncoding(serializer=serializer)
+        outbox = SqlAlchemyOutbox(store=store, encoding=encoding, eager=eager)
+        outbox.attach(engine)
+        label = next(labels)
+        with events, eager:
+            with pytest.raises(ConfigurationError, match="sends to redis:shop"):
+                OutboxRelay(store=store, publisher=events).run_once()
+            with orm.Session(engine) as session, session.begin():
+                outbox.recorder(session).record(
+                    "order", label, Step(aggregate_id=label, label=label)
+                )
+            eventually(lambda: deployment.row(label).status == "SENT")
+
+    labels = iter("WXYZ")
+    deployment.serve("redis:shop", durable=False).shutdown()
+
+    # Production sends the first row in between, so the stray's receipts precede the second.
+    for _ in range(2):
+        waiting = deployment.commit(deployment.app("redis:shop", roles=[], durable=False))
+        run_stray()
+        run_stray()
+        with deployment.app("redis:shop", durable=False):
+            assert deployment.arrival(waiting) == "redis:shop"
+
+
+def test_a_service_restarts_after_removing_its_topic_for_one_event(deployment):
+    add_row(deployment, 30, TO_BILLING)
+    add_row(deployment, 20, TO_SHOP)
+    add_row(deployment, 15, TO_BILLING)
+    add_row(deployment, 10)
+    deployment.execute("DROP TABLE durable_timer")
+
+    assert deployment.try_start("redis:shop", durable=False) is not None
+
+
+@on_every_database
+def test_a_successor_restarts_in_the_middle_of_its_first_commit(deployment, is_admitted):
+    add_row(deployment, 30, TO_SHOP)
+    sent = deployment.row(add_row(deployment, 20, TO_BILLING))
+    is_waiting = outbox_message.c.aggregate_id == add_row(deployment, 20)
+    change(deployment.database, outbox_message, is_waiting, created_at=sent.created_at)
+
+    assert is_admitted("redis:billing")
 
 
 def test_it_takes_over_once_they_are_sent(deployment, is_admitted):
