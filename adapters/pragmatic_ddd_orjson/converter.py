@@ -103,6 +103,10 @@ class ValueCodecs(HookConverter):
         self._keys: dict[Annotation, Hooks] = KEYS | own
         self._base_hooks: dict[Annotation, Hooks] = SCALARS | PLAIN | own
         self.scalar_types = frozenset(self._base_hooks)
+        # Such a format may write less than the value holds, for example by compressing it.
+        self.may_shorten_built_ins = not own.keys().isdisjoint(
+            (str, bytes, object, *ABSTRACT_CONTAINERS)
+        )
         self._hooks = dict(self._base_hooks)
         self._lock = threading.RLock()
 

@@ -3,7 +3,7 @@
 import dataclasses
 import enum
 import functools
-from collections.abc import Container, Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -18,7 +18,12 @@ TOO_DEEP = (
 )
 
 
-def exceeds_size(event: object, limit_bytes: int, scalars: Container[type]) -> bool:
+class _Container(enum.Enum):
+    ARRAY = enum.auto()
+    MAPPING = enum.auto()
+
+
+def exceeds_size(event: object, limit_bytes: int, scalars: frozenset[type]) -> bool:
     """Return whether a lower bound of the JSON's size is above the limit.
 
     The work is proportional to the limit, however large the event is.
@@ -35,15 +40,18 @@ def exceeds_size(event: object, limit_bytes: int, scalars: Container[type]) -> b
             for value in values:
                 kind: type = type(value)
                 if kind is str or kind is bytes:
-                    limit_bytes -= len(value)
+                    limit_bytes -= len(value) + 2  # with the quotes
                 elif kind in scalars:
-                    continue
-                elif kind in CONTAINERS:
-                    limit_bytes -= len(value)  # the separators
-                    below += (value, value.values()) if kind is dict else (value,)
+                    limit_bytes -= 1
+                elif (layout := _layout(kind, scalars)) is _Container.MAPPING:
+                    limit_bytes -= 2 * len(value) + 1  # the braces, colons and commas
+                    below += (value, value.values())
+                elif layout is _Container.ARRAY:
+                    limit_bytes -= len(value) + 1  # the brackets and commas
+                    below.append(value)
                 else:
-                    names, names_bytes = _field_names(kind)
-                    limit_bytes -= names_bytes
+                    names, names_bytes = layout
+                    limit_bytes -= names_bytes + 1
                     below.append([getattr(value, name, None) for name in names])
                 if limit_bytes < 0:
                     return True
@@ -54,14 +62,22 @@ def exceeds_size(event: object, limit_bytes: int, scalars: Container[type]) -> b
 
 
 @functools.lru_cache(maxsize=1024)
-def _field_names(kind: type[Any]) -> tuple[tuple[str, ...], int]:
-    names: tuple[str, ...] = ()
-    if issubclass(kind, enum.Enum):
-        return names, 0
-    if attrs.has(kind):
-        names = tuple(attrs.fields_dict(kind))
-    elif dataclasses.is_dataclass(kind):
-        names = tuple(field.name for field in dataclasses.fields(kind))
-    elif is_pydantic_model(kind):
-        names = tuple(kind.model_fields)
+def _layout(kind: type[Any], scalars: frozenset[type]) -> _Container | tuple[tuple[str, ...], int]:
+    """Return the kind of container, or else the fields that are surely written and their size."""
+    bases = kind.__mro__[:-1]  # without object
+    if enum.Enum in bases or not scalars.isdisjoint(bases):
+        return (), 0
+    names = _field_names(kind)
+    if not names and issubclass(kind, CONTAINERS):
+        return _Container.MAPPING if issubclass(kind, dict) else _Container.ARRAY
+    if issubclass(kind, (Sequence, Mapping, *CONTAINERS)):  # its annotation decides the format
+        return (), 0
     return names, sum(len(f'"{name}":,') for name in names)
+
+
+def _field_names(kind: type[Any]) -> tuple[str, ...]:
+    if attrs.has(kind):
+        return tuple(attrs.fields_dict(kind))
+    if dataclasses.is_dataclass(kind):
+        return tuple(field.name for field in dataclasses.fields(kind))
+    return tuple(kind.model_fields) if is_pydantic_model(kind) else ()

@@ -81,7 +81,10 @@ class OrjsonEventSerializer:
         """Return whether the payload is certain to exceed a size, without building it."""
         if type(self).serialize is not OrjsonEventSerializer.serialize:
             return False  # a subclass may compress or leave out fields
-        return exceeds_size(event, limit_bytes, self.registry.codecs.scalar_types)
+        codecs = self.registry.codecs
+        if codecs.may_shorten_built_ins:
+            return False
+        return exceeds_size(event, limit_bytes, codecs.scalar_types)
 
     def deserialize(self, payload: bytes, *, event_type: str, event_version: int) -> DomainEvent:
         cls = self.registry.find(event_type, event_version)

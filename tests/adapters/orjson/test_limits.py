@@ -3,11 +3,15 @@
 import functools
 import resource
 import sys
+import zlib
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import attrs
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.outbox import EventEncoding
@@ -81,6 +85,60 @@ def test_the_size_estimate_never_rejects_an_event_that_fits(plain, formats):
 
     assert not serializer.exceeds_size(event, len(serializer.serialize(event)))
     assert serializer.exceeds_size(event, 9000)
+
+
+@attrs.frozen(eq=False)
+class NamedNode(Node):  # noqa: PLW1641  # it is never hashed
+    name_that_its_text_omits: str = "x" * 100
+
+    def __eq__(self, other):
+        return isinstance(other, Node)
+
+
+JSON_VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers(-9, 9) | st.floats(-9, 9) | st.text("aé\n", max_size=2),
+    lambda inner: st.lists(inner) | st.dictionaries(st.text("ab", max_size=1), inner),
+    max_leaves=8,
+)
+
+
+def assert_not_rejected(event, serializer=SERIALIZER):
+    assert not serializer.exceeds_size(event, len(serializer.serialize(event)))
+
+
+@settings(max_examples=30)
+@given(JSON_VALUES)
+def test_the_size_estimate_is_a_lower_bound_for_any_json(value):
+    # Repeated, so that one byte too many outweighs what the event's other fields leave uncounted.
+    assert_not_rejected(Noted(aggregate_id="1", plain=[value] * 200))
+
+
+def test_the_size_estimate_omits_the_fields_of_a_subclass_that_is_written_as_text():
+    codecs = ValueCodecs(text_formats={Node: TextFormat(lambda _: "", lambda _: Node())})
+    serializer = OrjsonEventSerializer(EventTypeRegistry(codecs=codecs))
+
+    assert_not_rejected(Noted(aggregate_id="1", nodes=(NamedNode(),) * 200), serializer)
+
+
+def test_the_size_estimate_allows_for_a_format_that_compresses_bytes():
+    class Scanned(DomainEvent, name="test.scanned"):
+        image: bytes
+
+    compressed = TextFormat(
+        lambda image: zlib.compress(image).hex(), lambda text: zlib.decompress(bytes.fromhex(text))
+    )
+    codecs = ValueCodecs(text_formats={bytes: compressed})
+    serializer = OrjsonEventSerializer(EventTypeRegistry(codecs=codecs))
+
+    assert_not_rejected(Scanned(aggregate_id="1", image=bytes(9000)), serializer)
+
+
+@pytest.mark.parametrize("item", [0, "", [0], {"a": 1}, Counter(a=1)], ids=repr)
+def test_many_small_values_are_rejected_as_soon_as_they_do_not_fit(item):
+    event = Noted(aggregate_id="1", plain=[item] * 1000)
+
+    assert_not_rejected(event)
+    assert SERIALIZER.exceeds_size(event, len(SERIALIZER.serialize(event)) - 100)
 
 
 def test_an_upcaster_that_runs_out_of_memory_does_not_make_the_payload_invalid():
