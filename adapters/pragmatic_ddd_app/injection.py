@@ -1,5 +1,6 @@
 """Finds what the parameters of a handler or a command ask for, and provides it for each call."""
 
+import contextlib
 import enum
 import functools
 import inspect
@@ -122,6 +123,7 @@ def parameters_of(
         if problem := _annotation_problem(annotation):
             raise SubscriptionError(
                 f"subscriber {subscriber!r}: parameter {parameter.name!r} {problem}"
+                + (decorator_advice(handler) if annotation is parameter.empty else "")
             )
         found.append(Parameter(parameter.name, annotation, source_of(annotation), is_keyword))
     return found
@@ -154,7 +156,7 @@ def command_parameters(
             as_value = "" if is_keyword else f"; if it is a value, {fix_call()}"
             raise TypeError(
                 f"{where} has no annotation: annotate it as a session, a unit of work or a class "
-                f"in the container, or give it a default{as_value}"
+                f"in the container, or give it a default{as_value}{decorator_advice(function)}"
             )
         if annotation is MessageContext:
             raise TypeError(f"{where} cannot be a MessageContext: put what it needs in the command")
@@ -162,6 +164,17 @@ def command_parameters(
             raise TypeError(f"{where} {problem}")
         found.append(Parameter(parameter.name, annotation, source_of(annotation), is_keyword))
     return found
+
+
+def decorator_advice(function: object) -> str:
+    """Return the end of an error message if the function may hide the one that it wraps."""
+    held = list(getattr(function, "__dict__", {}).values())  # a decorator can also be a class
+    for cell in getattr(function, "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # its variable is not assigned yet
+            held.append(cell.cell_contents)
+    if hasattr(function, "__wrapped__") or not any(map(inspect.isroutine, held)):
+        return ""
+    return ". If it has a decorator, that must use functools.wraps, which keeps the annotations"
 
 
 def annotation_of(

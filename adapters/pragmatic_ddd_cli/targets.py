@@ -308,6 +308,8 @@ def _url(text: str) -> sa.URL:
         cause = describe_missing_scheme(text)
         if re.match(r"\s*[\w+]+://", text):
             cause = "an invalid port (in a password, write @ as %40)"
+        elif text.strip().lower().startswith("jdbc:"):
+            cause = "a JDBC URL (remove jdbc: and the options; put user:password@ before the host)"
         raise _UrlError(f"expected a SQLAlchemy URL, {_EXAMPLE}, got {cause}")
     backend = url.get_backend_name()
     if backend not in _DRIVERS:

@@ -64,9 +64,10 @@ class SagaDeclaration:
         """Return the method for each event, or raise ``SubscriptionError``."""
         found: dict[type[DomainEvent], tuple[str, SagaStep]] = {}
         for name, step in steps_of(self.saga).items():
-            wanted = annotation_of(getattr(self.saga, name), 1, known.by_class_name)
+            method = getattr(self.saga, name)
+            wanted = annotation_of(method, 1, known.by_class_name)
             where = f"saga method {self.saga.__qualname__}.{name}"
-            for event in event_types_of(where, wanted, known):
+            for event in event_types_of(where, method, wanted, known):
                 if event in found:
                     both = f"{found[event][0]} and {name}"
                     raise self.error(f"{both} both handle {event.__qualname__}: keep one of them")

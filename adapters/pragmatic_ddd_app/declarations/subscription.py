@@ -22,7 +22,13 @@ from pragmatic_ddd.ports import Delivery, ISubscriberRegistry
 from pragmatic_ddd.ports.inbox import IGapPolicy, IInbox
 from pragmatic_ddd_app.declarations.known_events import KnownEvents
 from pragmatic_ddd_app.declarations.options import DurableOptions
-from pragmatic_ddd_app.injection import Parameter, Source, annotation_of, parameters_of
+from pragmatic_ddd_app.injection import (
+    Parameter,
+    Source,
+    annotation_of,
+    decorator_advice,
+    parameters_of,
+)
 from pragmatic_ddd_app.middleware import Middleware
 from pragmatic_ddd_sqlalchemy.inbox.inboxes import SqlAlchemyWatermarkInbox
 from pragmatic_ddd_sqlalchemy.sagas.handler import SagaHandler
@@ -109,7 +115,11 @@ class Subscription:
             self,
             event_types=self.event_types
             or event_types_of(
-                f"subscriber {self.name!r}", self._wanted(known), known, ", or pass event_type="
+                f"subscriber {self.name!r}",
+                self.handler,
+                self._wanted(known),
+                known,
+                ", or pass event_type=",
             ),
             parameters=parameters_of(self.name, self.handler, self.inbox),
         )
@@ -154,7 +164,10 @@ class Subscription:
         if is_list and self.options.batch_size is None:
             self._reject("a handler that takes a list needs batch_size, as in batch_size=100")
         if not is_list and self.options.batch_size is not None:
-            self._reject("with batch_size, annotate the first parameter as in list[OrderPaid]")
+            self._reject(
+                "with batch_size, annotate the first parameter as in list[OrderPaid]"
+                + decorator_advice(self.handler)
+            )
         return items[0] if is_list else annotation
 
     def _options_problem(self) -> str | None:
@@ -217,8 +230,10 @@ def by_name(subscriptions: Iterable[Subscription]) -> dict[str, list[Subscriptio
     return handlers
 
 
-def event_types_of(owner: str, wanted: object, known: KnownEvents, advice: str = "") -> EventTypes:
-    """Return the known events that match a class or a union."""
+def event_types_of(
+    owner: str, handler: object, wanted: object, known: KnownEvents, advice: str = ""
+) -> EventTypes:
+    """Return the known events that match the class or union that a handler wants."""
     is_union = typing.get_origin(wanted) in (typing.Union, types.UnionType)
     found: list[type[DomainEvent]] = []
     for one in typing.get_args(wanted) if is_union else [wanted]:
@@ -226,7 +241,7 @@ def event_types_of(owner: str, wanted: object, known: KnownEvents, advice: str =
             got = "no annotation" if one is inspect.Parameter.empty else repr(one)
             raise SubscriptionError(
                 f"{owner}: annotate the handler's first parameter with an event "
-                f"class{advice}; got {got}"
+                f"class{advice}; got {got}{decorator_advice(handler)}"
             )
         matches = known.subclasses_of(one)
         if not matches:

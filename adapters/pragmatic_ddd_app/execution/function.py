@@ -23,7 +23,7 @@ from pragmatic_ddd_app.handlers.leftovers import noting_leftovers
 from pragmatic_ddd_app.handlers.side_effects import running_handler
 from pragmatic_ddd_app.handlers.stages import values_of
 from pragmatic_ddd_app.host_container import GetService
-from pragmatic_ddd_app.injection import Parameter, Source, command_parameters
+from pragmatic_ddd_app.injection import Parameter, Source, command_parameters, decorator_advice
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
 
@@ -88,6 +88,12 @@ class CommandFunction:
                 expected = ValueParameters(self.name, self._function, 1)
                 if expected.is_transaction_filled:
                     raise expected.error() from error
+            raise
+        except TypeError as error:
+            # A wrapper that takes only *args is passed no session and no service.
+            advice = decorator_advice(self._function)
+            if advice and "() missing " in str(error):
+                error.add_note(f"command {self.name!r} lacks an argument{advice}")
             raise
 
     def _call(self, work: SqlAlchemyUnitOfWork) -> object:

@@ -352,3 +352,25 @@ def test_a_writer_without_a_broker_logs_what_it_does(new_app, caplog):
 
     with new_app(events=[OrderPaid], roles="write"):
         assert "application started: it stores events" in caplog.text
+
+
+def passing_everything(function):
+    return lambda *arguments: function(*arguments)  # noqa: PLW0108  # a wrapper on purpose
+
+
+def naming_parameters(function):
+    return lambda first, second: function(first, second)  # noqa: PLW0108
+
+
+@pytest.mark.parametrize("decorator", [passing_everything, naming_parameters])
+def test_a_decorator_without_wraps_is_named(new_app, decorator):
+    @decorator
+    def handle(event: OrderPaid, session: orm.Session) -> None:
+        pass
+
+    app = new_app(events=[OrderPaid])
+
+    with pytest.raises(SubscriptionError, match=r"no annotation.*must use functools\.wraps"):
+        app.subscriber("mail")(handle)
+    with app, pytest.raises(TypeError, match=r"must use functools\.wraps"):
+        app.execute(handle, OrderPaid(aggregate_id="1"))

@@ -293,6 +293,7 @@ def test_the_printed_schema_creates_valid_tables(cli):
         ("status --database sqlite:///typo.db", 1, "typo.db does not exist"),
         ("status --database sqlite+aiosqlite:///file:typo.db?uri=true", 1, "does not exist"),
         ("status --database sqlite://", 2, "expected the path of a SQLite file"),
+        ("status --database jdbc:postgresql://db/shop?password=hunter2", 2, "remove jdbc:"),
         ("status --database ops:hunter2@db/shop", 2, "expected a SQLAlchemy URL"),
         ("status --database postgresql://ops:hunter2/shop", 2, "expected a SQLAlchemy URL"),
         ("status --database postgresql://ops:a@hunter2@db/shop", 2, "%40"),

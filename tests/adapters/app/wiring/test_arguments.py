@@ -93,7 +93,7 @@ def generator(event: Paid):
 @pytest.mark.parametrize(
     ("handler", "options", "message"),
     [
-        (unannotated, {}, "annotate .* or pass event_type=; got no annotation"),
+        (unannotated, {}, "annotate .* or pass event_type=; got no annotation$"),
         (not_an_event, {}, "annotate .*Order"),
         (unlisted, {}, r"add Shipped to Application\(events="),
         (two, {}, "pass inbox=True"),
