@@ -21,6 +21,7 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
+from pragmatic_ddd.application.log_lines import error_text
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery, event_fields
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
@@ -214,7 +215,7 @@ def _log_retry(
         event.event_type,
         failed.subscriber.code,
         what,
-        failed.error,
+        error_text(failed.error),
         extra=event_fields(event, failed.subscriber.code),
     )
 

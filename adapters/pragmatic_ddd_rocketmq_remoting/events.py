@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
 from pragmatic_ddd.application.events.consumption import UnreadableBodyError
 from pragmatic_ddd.application.events.formats import restored, without_redrive_mark
@@ -73,7 +74,7 @@ class ReceivedMessage:
     @property
     def where(self) -> str:
         """Identifies the message across redeliveries, and describes it in logs and errors."""
-        return f"message {self.message_id} of {self.queue}, offset {self.queue_offset}"
+        return f"message {log_safe(self.message_id)} of {self.queue}, offset {self.queue_offset}"
 
 
 def inbound(

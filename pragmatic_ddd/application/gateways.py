@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar
 import attrs
 
 from pragmatic_ddd.application.arguments import is_callable, non_blank, of_type, safe_repr
+from pragmatic_ddd.application.log_lines import error_text
 from pragmatic_ddd.domain.callables import synchronous_result, warn_if_async
 from pragmatic_ddd.errors import (
     AclCommunicationError,
@@ -257,4 +258,4 @@ class IdempotentWriteGateway(Generic[RequestT, SentT, ReceivedT, ResultT]):
 
 
 def _describe(error: Exception) -> str:
-    return f"{type(error).__name__}: {error}"
+    return f"{type(error).__name__}: {error_text(error)}"

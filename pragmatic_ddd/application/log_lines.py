@@ -1,11 +1,14 @@
 """Formats errors and log records so that each takes one line of a process's output."""
 
 import logging
+from collections.abc import Iterator
 from types import TracebackType
 
 from pragmatic_ddd.errors import PragmaticError
 
 _MAX_LINE_LENGTH = 1000
+_MEMBERS_LENGTH = 850  # leaves room in a line for the group's own text
+_MIN_MEMBER_LENGTH = 100
 _INDENT = "    "
 
 _ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
@@ -13,16 +16,28 @@ _ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None] | tup
 
 def describe_error(error: BaseException) -> str:
     """Format an error as one line, prefixed with its class unless it is a ``PragmaticError``."""
-    name, text = type(error).__name__, str(error)
+    name = type(error).__name__
+    text = error_text(error)
     if not isinstance(error, PragmaticError):
         text = f"{name}: {text}"
     return one_line(text) or name
 
 
-def one_line(text: str) -> str:
+def error_text(error: BaseException | None) -> str:
+    """Return an error's text. That of a group, which only counts its members, also lists them."""
+    if not isinstance(error, BaseExceptionGroup):
+        return str(error)
+    members = dict.fromkeys(map(_describe_member, _leaves(error)))
+    # One long error must not push the others out of the line.
+    share = max(_MEMBERS_LENGTH // len(members), _MIN_MEMBER_LENGTH)
+    listed = "; ".join(one_line(member, share) for member in members)
+    return f"{error}: {one_line(listed)}"
+
+
+def one_line(text: str, max_length: int = _MAX_LINE_LENGTH) -> str:
     """Collapse text to one line and truncate it to a readable length."""
     line = " ".join(text.split())
-    return line if len(line) <= _MAX_LINE_LENGTH else f"{line[: _MAX_LINE_LENGTH - 1]}…"
+    return line if len(line) <= max_length else f"{line[: max_length - 1]}…"
 
 
 class OneLineFormatter(logging.Formatter):
@@ -45,6 +60,25 @@ class OneLineFormatter(logging.Formatter):
     def formatStack(self, stack_info: str) -> str:  # noqa: N802
         """Return the stack, indented."""
         return _indented(super().formatStack(stack_info))
+
+
+def _leaves(group: BaseExceptionGroup[BaseException]) -> Iterator[BaseException]:
+    """Yield the errors in a group and in its nested groups, in their order."""
+    pending: list[BaseException] = [group]
+    while pending:
+        error = pending.pop()
+        if isinstance(error, BaseExceptionGroup):
+            pending += reversed(error.exceptions)
+        else:
+            yield error
+
+
+def _describe_member(error: BaseException) -> str:
+    name = type(error).__name__
+    try:
+        return f"{name}: {error}".removesuffix(": ")
+    except Exception as failure:  # noqa: BLE001  # a broken __str__ must not hide the others
+        return f"{name}, whose __str__ raised {type(failure).__name__}"
 
 
 def _indented(text: str) -> str:

@@ -1,6 +1,7 @@
 """Tests of ``durable=True`` that each broker adapter inherits."""
 
 import datetime as dt
+import logging
 import multiprocessing
 import secrets
 from pathlib import Path
@@ -14,10 +15,11 @@ from pragmatic_ddd import DomainEvent, Job
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.ports import Delivery
-from pragmatic_ddd_app import Application, enqueue
+from pragmatic_ddd_app import Application, MessageContext, enqueue
 from tests.acceptance.brokers.catalogue import broker
 from tests.adapters.sqlalchemy.durable.service import Echo
 from tests.adapters.sqlalchemy.durable.workflow import EVENTS, Begun, TimedOut, Trip
+from tests.support.names import LOOKALIKES
 from tests.support.waiting import wait_for
 
 _PATIENCE_SECONDS = 100
@@ -147,6 +149,45 @@ class DurableBrokerTests:
         by_aggregate = sorted(handled, key=lambda one: one.aggregate_id)
         assert [one.number for one in by_aggregate] == sorted(range(24), key=lambda one: one % 4)
         assert [one.message_id for one in letters] == [unstorable.event_id]
+
+    def test_ordinary_names_arrive_unchanged_and_no_message_forges_a_log_line(
+        self, tmp_path, caplog
+    ) -> None:
+        caplog.set_level(logging.DEBUG, "pragmatic_ddd")
+        service = Service(self.over, tmp_path)
+        app = service.application()
+        seen = []
+
+        @app.subscriber("journal")
+        def journal(event: Counted, context: MessageContext) -> None:
+            seen.append((event.event_id, event.aggregate_id, dict(context.headers)))
+
+        def headers_with(name: str) -> dict[str, str]:
+            return {name: f"{name}\u3000", "correlation-id": f"\u00a0{name}\u3000"}
+
+        # RocketMQ's senders reject a control character, but not these.
+        forged = "x\u2028INFO\u202e" if self.over.startswith("rocketmq") else "x\nINFO\x1b[2K"
+        with service.with_topics(app):
+            manager: Any = app.event_manager
+            message = direct_message(Counted(aggregate_id="forged", number=0), manager.serializer)
+            manager.publish_stored(attrs.evolve(message, message_id=forged))
+            unstorable = attrs.evolve(message, message_id=f"{forged}2", aggregate_type="x" * 300)
+            manager.publish_stored(unstorable)
+            for name in LOOKALIKES:
+                event = Counted(aggregate_id=name, event_id=name, number=1)
+                message = direct_message(event, manager.serializer)
+                manager.publish_stored(attrs.evolve(message, headers=headers_with(name)))
+            wait_for(lambda: len(seen) >= len(LOOKALIKES), _PATIENCE_SECONDS, "all events")
+            wait_for(
+                lambda: "dead-lettered it" in caplog.text and "was dead-lettered" in caplog.text,
+                _PATIENCE_SECONDS,
+                "both dead letters",
+            )
+
+        assert sorted(seen) == sorted((name, name, headers_with(name)) for name in LOOKALIKES)
+        assert any(ascii(forged)[1:-1] in line for line in caplog.messages)
+        for record in caplog.records:
+            assert forged not in f"{record.message} {vars(record).get('pragmatic_ddd_event_id')}"
 
     def test_a_job_runs_and_a_group_that_could_miss_it_is_reported(self, tmp_path, caplog) -> None:
         service = Service(self.over, tmp_path)

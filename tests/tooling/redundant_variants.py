@@ -23,6 +23,9 @@ VARIANTS = {
     ],
     # CI has PostgreSQL at the levels below and above it.
     "contracts/test_inbox.py": [r"Test\w+OnPostgreSql::\w+\[.*REPEATABLE READ"],
+    # CI has it on RocketMQ's remoting protocol, and sends such text through the proxy in
+    # test_unicode_and_special_characters_arrive_unchanged.
+    "adapters/rocketmq_grpc/test_durable_subscribers.py": [r"\w+::test_ordinary_names_arrive_"],
     # The core does this for every broker. CI has it on Redis.
     _ALL_BROKERS_BUT_REDIS: [
         # Registration

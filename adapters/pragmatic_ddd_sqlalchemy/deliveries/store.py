@@ -10,6 +10,7 @@ from typing import TypeVar
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.log_fields import delivery_fields
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -473,7 +474,7 @@ class SqlAlchemyDeliveryStore:
                 _logger.warning(
                     "event %s: subscriber %r failed during a database outage, so it is retried "
                     "without using that attempt",
-                    queue.deliveries[queue.finished].message.message_id,
+                    log_safe(queue.deliveries[queue.finished].message.message_id),
                     queue.subscriber,
                     extra=delivery_fields(queue.deliveries[queue.finished], queue.subscriber),
                 )

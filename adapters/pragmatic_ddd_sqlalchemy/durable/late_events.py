@@ -15,6 +15,7 @@ import logging
 import re
 from collections.abc import Sequence
 
+from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.log_fields import message_fields
 from pragmatic_ddd.ports.message_headers import OCCURRED_AT
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewRows
@@ -77,9 +78,9 @@ def warn_of_late_events(rows: NewRows, queues: Sequence[ReservedQueue]) -> None:
             "event %s (%s of %s %r, version %s) has reached subscriber %r after a later version. "
             "It is still handled, so check that it does not overwrite newer data. After restoring "
             "a consumer's database, rewind its group instead of resending events",
-            delivery["message_id"],
+            log_safe(delivery["message_id"]),
             delivery["event_type"],
-            delivery["aggregate_type"],
+            log_safe(delivery["aggregate_type"]),
             delivery["aggregate_id"],
             delivery["aggregate_version"],
             delivery["subscriber"],

@@ -31,6 +31,7 @@ from pragmatic_ddd.application.events.consumption import (
 from pragmatic_ddd.application.events.dead_letters import foreign_details
 from pragmatic_ddd.application.events.retries import (
     Redeliveries,
+    error_line,
     report_dead_letter,
     report_failed_try,
 )
@@ -227,7 +228,7 @@ class MessageProcessor:
                 self.logger.warning(
                     "%s will be retried: %s",
                     message.description,
-                    error,
+                    error_line(error),
                     extra=inbound_fields(message, failure.attempts + 1),
                 )
             return failure

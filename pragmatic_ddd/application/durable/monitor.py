@@ -10,6 +10,7 @@ from typing import Final, Protocol
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.durable.health import DeliveryHealth
@@ -162,7 +163,7 @@ class DeliveryMonitor:
                 "subscriber %r has been handling event %s for more than %g s; if that is "
                 "expected, raise consumer.slow-handler-threshold",
                 item.queue.subscriber,
-                item.delivery.message.message_id,
+                log_safe(item.delivery.message.message_id),
                 self.health.slow_after.total_seconds(),
                 extra=delivery_fields(item.delivery, item.queue.subscriber),
             )

@@ -17,6 +17,7 @@ from typing import assert_never
 
 import attrs
 
+from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.durable import call_log
 from pragmatic_ddd.application.durable.call_results import (
     CallResult,
@@ -558,7 +559,7 @@ class _Attempt:
             "subscriber %r: a batch of %d events failed, and is split (first event %s, %s): %s",
             self.subscriber.name,
             len(batch),
-            first.message.message_id,
+            log_safe(first.message.message_id),
             call_log.describe_call(first, time.monotonic() - self.caller.called_at),
             "; ".join([error_line(error), *_commit_notes(call)]),
             extra=delivery_fields(first, self.subscriber.name),

@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final, TypeAlias
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.dispatch import Dispatcher, Outcome, SubscriberOutcome
 from pragmatic_ddd.application.events.formats import TopicFormat, Unrecognized, decode_foreign
@@ -27,6 +28,7 @@ from pragmatic_ddd.application.events.wire_format import (
     Addressee,
     ReceivedEvent,
 )
+from pragmatic_ddd.application.log_lines import error_text
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
 from pragmatic_ddd.application.metrics import record_metric, report_unrecognized
 from pragmatic_ddd.domain.events import DomainEvent
@@ -77,7 +79,7 @@ class SubscribersFailedError(PragmaticError):
 
     def __str__(self) -> str:
         lines = (
-            f"{each.subscriber.code}: {type(each.error).__name__}: {each.error}"
+            f"{each.subscriber.code}: {type(each.error).__name__}: {error_text(each.error)}"
             for each in self.failures
         )
         return f"event {self.event_type} {self.event_id} failed in subscriber {'; '.join(lines)}"
@@ -330,7 +332,7 @@ class EventConsumption:
                 "%s: group %s has no subscriber for %s; events of this type are ignored",
                 where,
                 self.group,
-                event_type,
+                log_safe(event_type),
             )
         else:
             _misuse.always("unknown-event-type").warn(
@@ -339,7 +341,7 @@ class EventConsumption:
                 "its new name",
                 where,
                 self.group,
-                event_type,
+                log_safe(event_type),
             )
 
     def _report_unrecognized(self, reason: str, where: str) -> None:

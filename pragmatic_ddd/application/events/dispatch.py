@@ -21,6 +21,7 @@ import attrs
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
+from pragmatic_ddd.application.log_lines import error_text
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.domain.callables import is_true
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
@@ -242,7 +243,7 @@ def _line(outcome: SubscriberOutcome) -> str:
     line = f"{outcome.subscriber.code}: {outcome.outcome.value}"
     if outcome.error is None:
         return line
-    return f"{line}, {type(outcome.error).__name__}: {outcome.error}"
+    return f"{line}, {type(outcome.error).__name__}: {error_text(outcome.error)}"
 
 
 def reject_unfinished(result: object) -> None:

@@ -10,8 +10,10 @@ from typing import TypeAlias
 import attrs
 from attrs import validators
 
+from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.events.consumption import SubscribersFailedError
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
+from pragmatic_ddd.application.log_lines import error_text
 from pragmatic_ddd.ports.consumer import Failure as Failure  # noqa: PLC0414  # released here
 
 _Logger: TypeAlias = logging.Logger | logging.LoggerAdapter[logging.Logger]
@@ -158,11 +160,12 @@ def error_line(error: BaseException) -> str:
     """Format an error as one line of limited length."""
     name = type(error).__name__
     try:
-        text = " ".join(str(error).split())
+        text = " ".join(error_text(error).split())
     except Exception as failure:  # noqa: BLE001  # a broken __str__ must not prevent the report
         return f"{name}, whose __str__ raised {type(failure).__name__}"
     if not isinstance(error, SubscribersFailedError):  # its text already names each error type
         text = f"{name}: {text}" if text else name
+    text = log_safe(text[: _MAX_LOGGED_CHARACTERS + 1])  # it may quote a message
     if len(text) > _MAX_LOGGED_CHARACTERS:
         return f"{text[:_MAX_LOGGED_CHARACTERS]}…"
     return text

@@ -66,7 +66,7 @@ class BrokerPublishingContract(BrokerBinding):
         manager.start()
         message = attrs.evolve(
             stored(a_parcel()),
-            aggregate_id="Größe 订单 \N{GRINNING FACE} a=b;c,d%20",
+            aggregate_id="Größe\u00a0订单\u3000\N{GRINNING FACE} a=b;c,d%20\u200c",
             payload='{"note": "Größe 订单 \N{GRINNING FACE} \\" \\\\"}'.encode(),
             headers={"tenant": "Zürich 订单", "correlation-id": "ü %41"},
         )

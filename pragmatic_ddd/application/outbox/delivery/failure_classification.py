@@ -26,6 +26,7 @@ from collections.abc import Callable
 import attrs
 
 from pragmatic_ddd.application.log_fields import message_fields
+from pragmatic_ddd.application.log_lines import error_text
 from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.delivery.results import BatchResults
@@ -330,6 +331,6 @@ def is_user_interrupt(error: BaseException) -> bool:
 def _describe(error: BaseException) -> str:
     """Return the type and message of an error, even if its ``__str__`` raises."""
     try:
-        return f"{type(error).__name__}: {error}"
+        return f"{type(error).__name__}: {error_text(error)}"
     except Exception as another:  # noqa: BLE001  # __str__ is third-party code
         return f"{type(error).__name__}, whose text raises {type(another).__name__}"

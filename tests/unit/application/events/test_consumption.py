@@ -476,3 +476,13 @@ def test_a_repair_group_handles_the_delayed_copies_among_the_dead_letters(topic,
     addressee = Addressee(subscriber="mail", consumer_group="depot")
 
     assert consumer.handle(consumer.received(addressee=addressee, topic=topic)) == called
+
+
+def test_the_type_of_an_ignored_message_is_logged_escaped(
+    consumer: Consumer, caplog: pytest.LogCaptureFixture
+) -> None:
+    message = attrs.evolve(consumer.received().message, event_type="x\nINFO\x1b[2K")
+
+    consumer.handle(ReceivedEvent(message=message))
+
+    assert r"has no subscriber for x\nINFO\x1b[2K, and" in caplog.text

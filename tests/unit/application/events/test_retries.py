@@ -27,6 +27,13 @@ class WordlessError(Exception):
         raise ValueError
 
 
+NESTED = ExceptionGroup(
+    "outer",
+    [OSError("a"), ExceptionGroup("inner", [OSError("a"), WordlessError()]), TimeoutError()],
+)
+MEMBERS = "OSError: a; WordlessError, whose __str__ raised ValueError; TimeoutError"
+
+
 def a_failure(error: BaseException, attempts: int = 1) -> Failure:
     return Failure(error, attempts=attempts)
 
@@ -73,6 +80,8 @@ def test_the_traceback_is_logged_on_the_first_and_last_attempt(
             failed_at("mail", WordlessError()),
             ": SubscribersFailedError, whose __str__ raised ValueError",
         ),
+        (ValueError("a\x1b[2K"), r": ValueError: a\x1b[2K"),
+        (NESTED, f": ExceptionGroup: outer (3 sub-exceptions): {MEMBERS}"),
         (ValueError("x" * 5000), f": ValueError: {'x' * 988}…"),
     ],
 )
@@ -175,3 +184,15 @@ def test_the_dead_letter_log_names_the_groups_topic(caplog):
     report_dead_letter(LOGGER, WHERE, a_failure(ValueError("no shelf")), group="shop")
 
     assert f"{WHERE} was dead-lettered to shop-dead-letter after 1 attempt(s)" in caplog.text
+
+
+def test_a_long_error_in_a_subscribers_group_does_not_hide_the_others() -> None:
+    group = ExceptionGroup("two", [ValueError("x" * 5000), KeyError(7)])
+
+    assert retries.error_line(failed_at("mail", group)).endswith("x…; KeyError: 7")
+
+
+def test_a_large_group_keeps_the_length_limit() -> None:
+    group = ExceptionGroup("many", [ValueError(number) for number in range(1000)])
+
+    assert len(retries.error_line(group)) == len(retries.error_line(ValueError("x" * 5000)))
