@@ -6,7 +6,8 @@ import math
 import pytest
 
 from pragmatic_ddd.application.durable.claim_timetable import ClaimTimetable
-from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
+from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
+from tests.unit.application.durable.builders import a_delivery, queue_of
 
 
 @pytest.fixture
@@ -31,3 +32,57 @@ def test_a_rate_limit_postpones_a_wake_up(timetable):
     timetable.plan(throttled_until=lambda _: 130)
 
     assert timetable.due_at("ship") == 130
+
+
+def test_a_poll_that_is_due_plans_the_next_one_from_the_end_of_its_round(timetable):
+    timetable.record_round(started_at=110, now=112, has_found_work=False)
+    timetable.record_claim("ship", math.inf, now=112)
+
+    assert timetable.due_at("ship") == 122
+
+
+def test_a_wake_up_during_a_claim_outlasts_its_result(timetable):
+    timetable.wake(["ship"], now=101)
+    timetable.wake(["ship"], now=102)
+    timetable.record_claim("ship", math.inf, now=103)
+    assert (timetable.due_at("ship"), timetable.planned_at("ship")) == (101, 110)
+
+    timetable.plan(throttled_until=lambda _: 0)
+
+    assert timetable.planned_at("ship") == 101
+
+
+@pytest.mark.parametrize(
+    ("state", "due_at"),
+    [
+        ({"is_drained": True}, 110),
+        ({"is_drained": False}, 105),
+        ({"is_drained": True, "is_probe": True}, 105),
+    ],
+    ids=str,
+)
+def test_a_release_makes_a_claim_due_only_if_it_may_find_more(timetable, state, due_at):
+    timetable.record_claim("ship", math.inf, now=100)
+
+    timetable.record_release([queue_of(a_delivery(), **state)], now=105)
+
+    assert timetable.due_at("ship") == due_at
+
+
+def test_a_release_makes_the_claims_of_the_dependent_subscribers_due():
+    dependencies = {"ship": [], "mail": ["ship"], "audit": ["mail"]}
+    subscribers = [
+        DurableSubscriber(
+            name=name, handlers={"step": DurableHandler(call=print, depends_on=first)}
+        )
+        for name, first in dependencies.items()
+    ]
+    timetable = ClaimTimetable(subscribers, dt.timedelta(seconds=10))
+    timetable.record_round(started_at=100, now=100, has_found_work=False)
+    for name in dependencies:
+        timetable.record_claim(name, math.inf, now=100)
+
+    timetable.record_release([queue_of(a_delivery(), is_drained=True)], now=105)
+
+    assert [timetable.due_at(name) for name in dependencies] == [110, 105, 110]
+    assert [timetable.has_dependents(name) for name in dependencies] == [True, True, False]

@@ -41,12 +41,14 @@ def test_an_error_that_is_its_own_cause_is_recognized():
     assert earlier_event(tracebacks, "second", cause) == "first"
 
 
-def test_a_traceback_is_logged_again_after_ten_minutes(monkeypatch):
+def test_a_traceback_is_logged_again_after_ten_minutes(simulation):
     tracebacks = LoggedTracebacks()
     earlier_event(tracebacks, "first", KeyError())
-    monkeypatch.setattr(logged_tracebacks, "_REPEAT_SECONDS", 0)
 
-    assert earlier_event(tracebacks, "second", KeyError()) is None
+    simulation.run(599)
+    assert earlier_event(tracebacks, "second", KeyError()) == "first"
+    simulation.run(1)
+    assert earlier_event(tracebacks, "third", KeyError()) is None
 
 
 def test_only_a_limited_number_of_tracebacks_is_remembered(monkeypatch):

@@ -190,3 +190,25 @@ def test_a_wait_for_the_burst_of_an_earlier_limit_is_logged_once(caplog):
 
     (message,) = caplog.messages
     assert "'mail' starts no call until 1970-01-11T06:17:59+00:00: its rate limit has" in message
+
+
+def test_it_stops_booking_ahead_once_the_database_is_fast_again():
+    class Database:
+        now = 100.0
+        commit_seconds = 0.0
+
+        def book(self, request):
+            reading = ClockReading(self.now, sent_at=self.now, received_at=self.now)
+            self.now += self.commit_seconds
+            return Booking(reading.database_time + request.earliest, is_granted=True, clock=reading)
+
+    database = Database()
+    limiter = RateLimiter(RateLimit(1, per=dt.timedelta(seconds=1)), database, lambda: database.now)
+    waits = []
+    for commit_seconds in [0.3, 0.3, 0, 0, 0, 0, 0]:
+        database.now += 2
+        database.commit_seconds = commit_seconds
+        waits.append(limiter.reserve().starts_at - database.now)
+
+    assert waits[2] > 0.25
+    assert waits[-1] <= 0

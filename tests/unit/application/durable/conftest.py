@@ -1,0 +1,123 @@
+"""Puts the package on a simulated clock, for the tests that ask for it."""
+
+import functools
+import importlib
+import logging
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import pytest
+
+from pragmatic_ddd.application import periodic
+from pragmatic_ddd.application.durable import (
+    claim_timetable,
+    completions,
+    isolation,
+    late_calls,
+    loop_watch,
+    monitor,
+    processing,
+    scheduler,
+    supervision,
+)
+from pragmatic_ddd.application.polling import PollInterval
+from pragmatic_ddd.ports import deliveries
+from tests.unit.application.durable import primitives
+from tests.unit.application.durable.harness import Harness
+from tests.unit.application.durable.simulation import Simulation
+
+_PACKAGE = "pragmatic_ddd.application.durable"
+_MODULES_WITH_A_CLOCK = [
+    importlib.import_module(f"{_PACKAGE}.{name}")
+    for name in (
+        "batch_limit",
+        "buffer",
+        "call_clock",
+        "calls",
+        "completions",
+        "handler_caller",
+        "health",
+        "isolation",
+        "late_calls",
+        "leases",
+        "logged_tracebacks",
+        "loop_watch",
+        "monitor",
+        "processing",
+        "scheduler",
+        "shutdown",
+        "supervision",
+        "throttle",
+    )
+]
+
+
+@pytest.fixture
+def simulation(monkeypatch, caplog):
+    """Also limits ``caplog`` to the package's warnings in this test, whatever others have left."""
+
+    def is_own(record):
+        return record.name.startswith(_PACKAGE) and simulation.is_own_thread()
+
+    simulation = Simulation()
+    _replace_clocks(monkeypatch, simulation)
+    _replace_threads(monkeypatch, simulation)
+    caplog.set_level(logging.WARNING, _PACKAGE)
+    handler = caplog.handler
+    handler.addFilter(is_own)
+    yield simulation
+    handler.removeFilter(is_own)
+    simulation.end()
+
+
+@pytest.fixture
+def harness(simulation, monkeypatch):
+    harness = Harness(simulation)
+    monkeypatch.setattr(scheduler, "call_before_thread_pools_close", harness.exit_hooks.append)
+    return harness
+
+
+def _replace_clocks(monkeypatch, simulation):
+    for module in (*_MODULES_WITH_A_CLOCK, periodic, deliveries):
+        monkeypatch.setattr(module, "time", simulation)
+    # These classes have bound the real clock as a default, when they were imported.
+    job = functools.partial(periodic.Job, monotonic=simulation.monotonic)
+    monkeypatch.setattr(loop_watch, "Job", job)
+    monkeypatch.setattr(monitor, "Job", job)
+    poll_interval = functools.partial(PollInterval, monotonic=simulation.monotonic)
+    monkeypatch.setattr(claim_timetable, "PollInterval", poll_interval)
+    attempt = processing._Attempt
+    monkeypatch.setattr(
+        processing, "_Attempt", lambda *parts: attempt(*parts, began_at=simulation.now)
+    )
+    probe = loop_watch._Probe
+    monkeypatch.setattr(loop_watch, "_Probe", lambda: probe(sent_at=simulation.now))
+
+
+def _replace_threads(monkeypatch, simulation):
+    thread = functools.partial(primitives.SimulatedThread, simulation)
+    for module in (scheduler, late_calls, periodic):
+        monkeypatch.setattr(module, "JoinableThread", thread)
+    locks = SimpleNamespace(Lock=lambda: primitives.SimulatedLock(simulation))
+    for module in (scheduler, isolation):
+        monkeypatch.setattr(module, "threading", locks)
+    monkeypatch.setattr(scheduler, "WakeUp", lambda: primitives.SimulatedWakeUp(simulation))
+    monkeypatch.setattr(completions, "ReusedThreads", lambda: primitives.SimulatedPool(simulation))
+    monkeypatch.setattr(supervision, "start_thread", simulation.start_thread)
+    monkeypatch.setattr(supervision, "watchdog", lambda: primitives.SimulatedWatchdog(simulation))
+
+    def wait_for_futures(futures, seconds):
+        simulation.wait(lambda: all(future.done() for future in futures), seconds)
+
+    futures = SimpleNamespace(Future=Future, wait=wait_for_futures)
+    monkeypatch.setattr(supervision, "concurrent", SimpleNamespace(futures=futures))
+
+    def new_runner(name, jobs):
+        runner = periodic.PeriodicRunner(name, jobs)
+        runner._wake_up = primitives.SimulatedWakeUp(simulation)
+        return runner
+
+    monkeypatch.setattr(loop_watch, "PeriodicRunner", new_runner)
+    monkeypatch.setattr(monitor, "PeriodicRunner", new_runner)
+    tasks = SimpleNamespace(current_task=lambda loop: loop.blocking_task)
+    monkeypatch.setattr(loop_watch, "asyncio", tasks)

@@ -1,0 +1,66 @@
+"""An error of ``pause_on`` pauses a subscriber until a probe succeeds."""
+
+import pytest
+
+from pragmatic_ddd.application.durable.config import Retry, RetryLater
+from pragmatic_ddd.errors import OutboxStoreError
+from tests.unit.application.durable.builders import (
+    a_delivery,
+    describe,
+    progress,
+    queue_of,
+    queues,
+    seconds,
+)
+
+PAUSING = Retry(attempts=1, first_delay=seconds(5), pause_on=[ConnectionError])
+
+
+def a_probe():
+    return [queue_of(a_delivery("a1"), is_probe=True)]
+
+
+def test_the_error_pauses_the_whole_batch_and_uses_no_attempt(harness):
+    claimed = queues("a1 b1")
+    harness.actions["b1"] = ConnectionError("refused")
+
+    must_stop = harness.process(claimed, retry=PAUSING)
+
+    assert must_stop
+    assert harness.calls == ["a1 b1"]
+    assert progress(claimed) == [(0, "wait 5 s"), (0, "wait 5 s")]
+    assert describe(harness.store.probes["ship"]) == "wait 5 s"
+
+
+@pytest.mark.parametrize(
+    ("error", "next_probe"), [(None, None), (ValueError(), None), (ConnectionError(), "wait 5 s")]
+)
+def test_a_probe_ends_the_pause_unless_it_fails_in_the_same_way(harness, error, next_probe):
+    harness.actions["a1"] = error
+
+    must_stop = harness.process(a_probe(), retry=PAUSING)
+
+    assert describe(harness.store.probes["ship"]) == next_probe
+    assert must_stop is (next_probe is not None)
+
+
+def test_a_probe_that_does_not_reach_the_handler_is_repeated_at_once(harness):
+    harness.process(a_probe(), retry=PAUSING, condition=lambda _: False)
+
+    assert describe(harness.store.probes["ship"]) == "wait 0 s"
+
+
+def test_a_postponement_never_pauses(harness):
+    harness.actions["a1"] = RetryLater(seconds(5))
+
+    assert not harness.process(queues("a1"), retry=Retry(pause_on=[Exception]))
+    assert harness.store.probes == {}
+
+
+def test_a_pause_that_cannot_be_stored_still_ends_the_claim(harness):
+    claimed = queues("a1")
+    harness.actions["a1"] = ConnectionError()
+    harness.store.errors["set_probe"] = OutboxStoreError("down")
+
+    assert harness.process(claimed, retry=PAUSING)
+    assert progress(claimed) == [(0, "wait 5 s")]
