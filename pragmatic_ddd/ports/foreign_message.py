@@ -25,6 +25,7 @@ class ForeignMessage:
       ``#``. For another kind, create the binding yourself and set ``rabbitmq.topology = check``.
     - On Redis, ``id`` is the entry id. The field ``data`` is the body, and the others are headers.
     - On RocketMQ, ``id`` is the message id, ``key`` is the first key, and the header is ``TAGS``.
+      Any whitespace ends a key.
 
     The decoded event's id becomes ``<topic>:<event name>:<event_id>``, so ``event_id`` needs to be
     unique only within one topic and event type. If it is omitted, or is a null as text, such as
