@@ -38,10 +38,6 @@ class Order(Base, Versioned, AggregateRoot, name="shop.order"):
     __tablename__ = "orders"
     id: orm.Mapped[str] = orm.mapped_column(sa.String(40), primary_key=True)
     status: orm.Mapped[str] = orm.mapped_column(sa.String(20))
-    total: orm.Mapped[Money] = orm.composite(
-        orm.mapped_column("total_amount", ExactDecimalType(12, 2)),
-        orm.mapped_column("total_currency", sa.String(3)),
-    )
     # "selectin" loads the lines with the order, so they are readable after the session has closed.
     lines: orm.Mapped[list[Line]] = orm.relationship(
         cascade="all, delete-orphan", order_by=Line.id, lazy="selectin"
@@ -49,11 +45,17 @@ class Order(Base, Versioned, AggregateRoot, name="shop.order"):
 
     @classmethod
     def create(cls) -> Self:
-        return cls(id=uuid7_text(), status="unpaid", total=Money(Decimal(0), "EUR"))
+        return cls(id=uuid7_text(), status="unpaid")
+
+    @property
+    def total(self) -> Money:
+        return sum((line.price for line in self.lines), Money(Decimal(0), "EUR"))
 
     def add_line(self, product: str, price: Money) -> None:
         self._check_unpaid()
-        self.total += price
+        new_total = self.total + price
+        if new_total.amount > 1000:
+            raise DomainError(f"the total must be at most 1000 EUR, got {new_total}")
         self.lines.append(Line(product=product, price=price))
 
     def pay(self) -> None:
@@ -67,10 +69,6 @@ class Order(Base, Versioned, AggregateRoot, name="shop.order"):
     @invariant("an order needs a line")
     def has_lines(self) -> bool:
         return len(self.lines) > 0
-
-    @invariant("the total must be at most 1000 EUR, got {total}")
-    def within_limit(self) -> bool:
-        return self.total.amount <= 1000
 
     def _check_unpaid(self) -> None:
         if self.status != "unpaid":

@@ -52,7 +52,7 @@ def test_an_order_is_read_with_its_lines_and_total(client: TestClient) -> None:
         (an_order("1.005"), "at most 2 decimal places"),
         (an_order("-1"), "must be from 0"),
         (an_order("1e100"), "must be from 0"),
-        (an_order("9999999999", "1"), "must be from 0"),
+        (an_order("1", "9999999999"), "must be from 0"),
         (an_order(float("nan")), "finite number"),
         (an_order("1", currency="USD"), "expected an amount in EUR"),
         (an_order("1", currency="euro"), "a code such as EUR"),

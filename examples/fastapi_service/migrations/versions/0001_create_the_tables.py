@@ -31,8 +31,6 @@ def upgrade() -> None:
         "orders",
         sa.Column("id", sa.String(40), primary_key=True),
         sa.Column("status", sa.String(20), nullable=False),
-        sa.Column("total_amount", ExactDecimalType(12, 2), nullable=False),
-        sa.Column("total_currency", sa.String(3), nullable=False),
         sa.Column("version", sa.Integer, nullable=False, server_default="1"),
     )
     op.create_table(
