@@ -191,6 +191,7 @@ def test_a_second_aggregate_is_migrated_and_served(
             "tests.examples.programs.fastapi_service:autogenerate_and_upgrade",
             variables=project.variables,
             cwd=project.folder,
+            timeout_seconds=100,
         )
 
         assert migrated.returncode == 0, migrated.stderr
