@@ -19,7 +19,13 @@ from pragmatic_ddd.application.outbox.destination.identity import (
     broker_of,
     destination_of,
 )
-from pragmatic_ddd.application.outbox.destination.rule import decide, inherits, state_without_table
+from pragmatic_ddd.application.outbox.destination.rule import (
+    Reason,
+    Refusal,
+    decide,
+    inherits,
+    state_without_table,
+)
 from pragmatic_ddd.application.outbox.destination.state import OutboxState
 from pragmatic_ddd.application.periodic import Job
 from pragmatic_ddd.errors import OutboxStoreError, PragmaticError
@@ -64,7 +70,10 @@ def destination_problems(
     sends = read_sends(connection, outbox, after=since, until=now, limit=_SAMPLED_ROWS)
     while has_only_receipts and sends and sends[-1].topic is None:
         sends.pop()  # they precede the first use of the broker
-    yield from _sent_without_broker(wiring, sends)
+    if wiring.messaging.has_broker:
+        yield from _sent_without_broker(wiring, sends)
+    elif not has_only_receipts:
+        yield from _sent_to_broker(wiring, sends)
     if group is not None or own is None:  # without a record, a switch would look like a fault
         for _, problem in _sent_elsewhere(wiring, sends):
             yield problem
@@ -119,11 +128,13 @@ def _change_problems(own: Destination, state: OutboxState, table: str) -> Iterat
     problem = f"table {table} sends to {record.present}, but this application sends to {own.name}"
     if record.retired == own.name and not record.has_sent:
         yield Problem(
-            f"{problem}. A confirmed move has stopped its senders, but has sent nothing yet",
-            "complete that deploy, or stop the new release. The old processes then resume "
+            f"{problem}. A new release has stopped the old senders, but has sent nothing yet",
+            "complete that deploy. If you stop the new release instead, the old processes resume "
             "within a minute",
             Severity.WARNING if refusal is None else Severity.ERROR,
         )
+    elif record.retired == own.name and refusal is not None:
+        yield Refusal(record.present, Reason.MOVED).as_problem(table, own)
     # The deploy of a first broker runs doctor before it stops the old release.
     elif refusal is not None and not inherits(own, record.present, state):
         yield refusal.as_problem(table, own, has_roles=True)
@@ -144,7 +155,7 @@ def _change_problems(own: Destination, state: OutboxState, table: str) -> Iterat
 def _sent_without_broker(wiring: Wiring, sends: list[Send]) -> Iterator[Problem]:
     # A custom event manager may wrap one that has no broker.
     is_known_broker = broker_of(wiring.messaging.inspected) is not None
-    has_used_broker = wiring.messaging.has_broker and any(send.topic for send in sends)
+    has_used_broker = any(send.topic for send in sends)
     direct = [send for send in sends if send.topic is None]
     if direct and (is_known_broker or has_used_broker):
         yield warning(
@@ -153,6 +164,16 @@ def _sent_without_broker(wiring: Wiring, sends: list[Send]) -> Iterator[Problem]
             f"{direct[0].sent_at:%H:%M:%S} UTC, so the broker's consumers have missed them",
             "unless you have just added the broker, stop or correct that process, and then "
             "recover the events with `pragmatic-ddd resend`",
+        )
+
+
+def _sent_to_broker(wiring: Wiring, sends: list[Send]) -> Iterator[Problem]:
+    if strays := [send for send in sends if send.topic is not None]:
+        yield warning(
+            f"another process has sent {counted(len(strays), 'event')} from table "
+            f"{wiring.store.table.fullname} to topic {strays[0].topic} in the last hour, but this "
+            "service has no broker, so its subscribers can have missed them",
+            "stop or correct that process, and then recover the events with `pragmatic-ddd resend`",
         )
 
 

@@ -76,8 +76,8 @@ def warn_of_late_events(rows: NewRows, queues: Sequence[ReservedQueue]) -> None:
     for delivery in (*late, *late_in_batch(rows)):
         _logger.warning(
             "event %s (%s of %s %r, version %s) has reached subscriber %r after a later version. "
-            "It is still handled, so check that it does not overwrite newer data. After restoring "
-            "a consumer's database, rewind its group instead of resending events",
+            "It is still handled, so check that it does not overwrite newer data. If you have "
+            "restored a consumer's database, rewind its group instead of resending events",
             log_safe(delivery["message_id"]),
             delivery["event_type"],
             log_safe(delivery["aggregate_type"]),

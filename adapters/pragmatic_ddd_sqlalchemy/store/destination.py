@@ -162,9 +162,11 @@ class DestinationRow:
         group = self._likely_group(connection, own) if has_group else ""
         named = [(_name_of(send, group, own), send.sent_at.timestamp()) for send in sends]
         record = record_from_receipts(named, state.now)
-        if own is not None and own.name in record.admitted_at.keys() - {record.earliest}:
-            if self._has_left_rows(connection, own, group, sends):
-                named = [(name, sent_at) for name, sent_at in named if name != own.name]
+        # For an operator, the question is whether the latest sender owns the outbox.
+        sender = own or Destination(name=record.present, derived_name=record.present)
+        is_newcomer = sender.name in record.admitted_at.keys() - {record.earliest}
+        if is_newcomer and self._has_left_rows(connection, sender, group, sends):
+            named = [(name, sent_at) for name, sent_at in named if name != sender.name]
             record = record_from_receipts(named, state.now)
         return attrs.evolve(state, record=record, last_sent_at=dict(named))
 

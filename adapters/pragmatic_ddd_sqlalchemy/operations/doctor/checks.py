@@ -71,8 +71,8 @@ _ASSUMED_POLL_INTERVAL = dt.timedelta(seconds=1)  # the default of an Applicatio
 _CLAIM_MARGIN = dt.timedelta(seconds=10)
 _PURGE_MARGIN = dt.timedelta(hours=1)
 _START_RELAY = (
-    "start a relay with `pragmatic-ddd run --app MODULE:NAME`; if one is running, read its log, "
-    "and check that it uses this database and that no transaction locks these rows"
+    "if a relay is running, read its log, and check its database and destination, and that no "
+    "transaction locks these rows. Otherwise, start one with `pragmatic-ddd run --app MODULE:NAME`"
 )
 # Connect commits offsets once a minute by default.
 _LONGEST_CDC_LAG = dt.timedelta(minutes=5)

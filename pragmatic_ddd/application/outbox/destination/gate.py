@@ -225,8 +225,10 @@ class DestinationGate:
             # From now on, any waiting row may have been written for the other destination.
             self._started_at = math.inf
         elif last.refusal is not None or not last.was_admitted:
-            self._is_logged = False
             self._wait_for_handover(state)
+            if self._is_logged:  # or its last word would be the refusal
+                _logger.info("this process relays the rows of table %s again", self._table)
+            self._is_logged = False
         decision = _Decision(
             refusal=refusal,
             first_state=first,

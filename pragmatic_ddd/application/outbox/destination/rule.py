@@ -34,7 +34,7 @@ PROVISIONAL_SECONDS: Final = 3600.0
 class Reason(enum.Enum):
     """Why the present destination keeps the outbox."""
 
-    MOVED = "since a confirmed move"
+    MOVED = "to which a new release has moved it"
     RUNNING = f"which had a running sender in the last {LEASE_SECONDS:g} seconds"
     WAITING_ROWS = "for which rows are waiting"
 
@@ -52,7 +52,7 @@ class Refusal:
             f"table {table} sends to {self.present}, {self.reason.value}, but this process sends "
             f"to {own.name}"
         )
-        move = f"set outbox.previous-destination to {self.present} for one deploy"
+        move = f"set outbox.previous-destination to {self.present} for one deploy or run"
         if self.reason is Reason.MOVED:
             fix = (
                 "replace this process, or stop the new release. If that has already sent events, "

@@ -74,10 +74,20 @@ def test_a_withdrawn_move_is_listed_until_the_old_process_resumes(deployment, li
     old = deployment.serve("group:shop")
     deployment.withdraw_move(old, "group:shop", "in-process")
 
-    assert "The old processes then resume" in listed(old)[1]
+    assert "the old processes resume" in listed(old)[1]
     deployment.age_move()
     eventually(lambda: not is_refused(old))
     assert listed(old)[1] is None
+
+
+def test_the_old_release_is_told_of_a_completed_move(deployment, listed):
+    old = deployment.serve("group:shop")
+    deployment.serve("in-process", {"outbox.previous-destination": "group:shop"})
+
+    code, problem = listed(old)
+
+    assert code == 1
+    assert "Replace this process" in problem
 
 
 def test_an_idle_outbox_with_another_destination_gets_no_advice_about_relays(deployment, call):
@@ -138,6 +148,16 @@ def test_doctor_reports_a_stray_between_two_runs_after_a_confirmed_move(deployme
     [problem] = findings(deployment.serve("redis:shop", durable=False))
 
     assert problem.startswith("a process without a broker has sent 1 event")
+
+
+@with_redis
+def test_doctor_reports_sends_to_a_topic_in_a_service_without_a_broker(deployment):
+    deployment.serve("group:shop").shutdown()
+    deployment.serve("redis:typo").shutdown()
+
+    [problem] = findings(deployment.serve("group:shop"))
+
+    assert f"1 event from table outbox_message to topic typo{deployment.suffix}" in problem
 
 
 @with_redis

@@ -11,6 +11,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox, SqlAlchemyOutboxStore, make_sqlite_safe
+from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from tests.adapters.sqlalchemy.durable.service import Step, change, on_every_database
 from tests.support.waiting import eventually
@@ -57,6 +58,9 @@ def test_it_is_refused_while_the_same_rows_wait(deployment, is_admitted):
     copy_row(deployment, add_row(deployment, 10, TO_BILLING), 150)
 
     assert not is_admitted("redis:billing")
+    with deployment.database.connect() as connection:
+        shown_by_status = DestinationRow(outbox_message).read(connection).record.present
+    assert shown_by_status == f"redis:shop{deployment.suffix}"
     assert is_admitted("redis:shop")
 
 
