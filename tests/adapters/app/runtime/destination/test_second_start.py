@@ -47,7 +47,11 @@ def copy_row(deployment, label, count):
 @pytest.fixture(params=["with the table", "without the table"])
 def is_admitted(request, deployment):
     if request.param == "without the table":
-        deployment.execute("DROP TABLE durable_timer")
+        # Later tests share a server's database.
+        deployment.execute("ALTER TABLE durable_timer RENAME TO hidden")
+        deployment.running.callback(
+            deployment.execute, "ALTER TABLE hidden RENAME TO durable_timer"
+        )
     return lambda program: deployment.try_start(program, durable=False) is not None
 
 
