@@ -23,6 +23,7 @@ from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.session.in_place.fingerprints import Comparison, compare, fingerprint
 from pragmatic_ddd_sqlalchemy.session.lost_events.unattached_sessions import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.structure.children import parent_links
+from pragmatic_ddd_sqlalchemy.session.structure.composites import is_modified
 from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import installed_attributes
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
@@ -85,7 +86,7 @@ class StoredValueCheck:
             add_listener(session, "before_commit", self._check_commit)
 
     def _note_flush(self, session: Session, _context: object) -> None:
-        for instance in (*session.new, *filter(session.is_modified, session.dirty)):
+        for instance in (*session.new, *filter(is_modified, session.dirty)):
             self._writes_of(session).flushed[id(instance)] = instance
 
     def _note_statement(self, execution: ORMExecuteState) -> None:

@@ -9,6 +9,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd_sqlalchemy.session.structure.composites import is_modified
 
 _misuse = MisuseLog(__name__)
 
@@ -32,7 +33,7 @@ def warn_if_changed_outside(command: str, bound: list[AggregateRoot], session: S
         if not state.detached or not state.modified or may_be_merged:
             continue
         # Assigning an equal value also sets ``state.modified``.
-        if aggregate.triggered_events or session.is_modified(aggregate):
+        if aggregate.triggered_events or is_modified(aggregate):
             _misuse.once("change-not-stored").warn(
                 "command %r changed the %s that is bound to it, which is outside its transaction, "
                 "so the change is not stored unless your own SQL writes it: execute a function "

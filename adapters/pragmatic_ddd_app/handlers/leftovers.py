@@ -34,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.primitives.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 from pragmatic_ddd_sqlalchemy.session.lost_events import watcher
 from pragmatic_ddd_sqlalchemy.session.lost_events.unstored import OWNED_BY_HANDLER
+from pragmatic_ddd_sqlalchemy.session.structure.composites import is_modified
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 
 _logger = logging.getLogger(__name__)
@@ -256,7 +257,7 @@ def _has_changes(session: Session) -> bool:
     stack = session.outbox_work.stack if isinstance(session, OutboxSession) else None
     if stack is not None and stack.has_events:
         return True
-    return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))
+    return bool(session.new or session.deleted or any(map(is_modified, session.dirty)))
 
 
 @functools.cache

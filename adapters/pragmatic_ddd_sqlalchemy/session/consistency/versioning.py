@@ -17,7 +17,6 @@ from sqlalchemy.orm import (
     Mapper,
     attributes,
     object_mapper,
-    object_session,
 )
 from sqlalchemy.orm.exc import StaleDataError
 
@@ -38,6 +37,7 @@ from pragmatic_ddd_sqlalchemy.session.structure.children import (
     has_children,
     report_repetition,
 )
+from pragmatic_ddd_sqlalchemy.session.structure.composites import is_modified
 from pragmatic_ddd_sqlalchemy.session.tracking.session import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.tracking.work import SessionWork
 
@@ -281,7 +281,9 @@ def _after_update(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
         _check_version_not_lower(aggregate, before, version)
         if work.stack is not None and state.key is not None:
             work.stack.frames[-1].parts[EarlierVersions].loaded.setdefault(state.key, before)
-        if version != before or (_has_no_counter(mapper) and _has_net_changes(aggregate)):
+        if version != before or (
+            _has_no_counter(mapper) and is_modified(aggregate, include_collections=False)
+        ):
             _note_write(work, aggregate, connection, version)
 
 
@@ -394,11 +396,6 @@ def _check_version_not_lower(aggregate: AggregateRoot, before: object, version: 
 
 def _has_no_counter(mapper: AnyMapper) -> bool:
     return mapper.version_id_col is None or mapper.version_id_generator is False
-
-
-def _has_net_changes(aggregate: AggregateRoot) -> bool:
-    session = object_session(aggregate)
-    return session is not None and session.is_modified(aggregate, include_collections=False)
 
 
 def _next(version: object) -> object:

@@ -1,4 +1,4 @@
-"""Warns about a composite of an aggregate that is annotated as optional, but is never ``None``.
+"""Handles the cases in which SQLAlchemy builds a composite from ``None``.
 
 For an optional value, write ``Mapped[Money | None]`` and do not pass the class to ``composite``.
 Only SQLAlchemy 2.1 then loads NULL columns as ``None``. ``composite`` accepts an attrs class only
@@ -8,7 +8,7 @@ if it takes its fields positionally and returns them from ``__composite_values__
 import re
 from typing import Any
 
-from sqlalchemy.orm import CompositeProperty, Mapper
+from sqlalchemy.orm import CompositeProperty, Mapper, PassiveFlag, attributes, object_mapper
 
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
@@ -16,6 +16,19 @@ from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
 _MAPPED = re.compile(r"[\w.]*Mapped\[(.*)\]")
 _ARGUMENTS = re.compile(r"(?<!Optional)(?<!Union)\[[^\[\]]*\]")  # as in Range[int | None]
 _OPTIONAL = re.compile(r"\b(Optional|None)\b")
+
+
+def is_modified(instance: object, *, include_collections: bool = True) -> bool:
+    """Like ``Session.is_modified``, but without building the previous value of a composite.
+
+    SQLAlchemy builds it with ``None`` for each unchanged column, which a value object may reject.
+    """
+    mapper = object_mapper(instance)
+    keys = mapper.column_attrs.keys()
+    keys += [link.key for link in mapper.relationships if include_collections or not link.uselist]
+    return attributes.instance_state(instance).modified and any(
+        attributes.get_history(instance, key, PassiveFlag.NO_CHANGE).has_changes() for key in keys
+    )
 
 
 def warn_of_optional_composites(mapper: Mapper[Any]) -> None:
