@@ -2,8 +2,7 @@
 
 The Python blocks of a page form one program. A `text` block directly after a Python block is its
 expected output, in which `...` matches anything. A block after `<!-- needs: rocketmq -->` runs only
-with that service, and a block after `<!-- not run -->` never runs. With
-`<!-- imports from: examples/fastapi_service -->`, a page can import the packages in that folder.
+with that service, and a block after `<!-- not run -->` never runs.
 
 The blocks after `<!-- file: shop.py -->` form the module `shop`, as they would in a reader's file.
 They cannot use the names of the page's other blocks, but later blocks can use theirs.
@@ -28,8 +27,6 @@ _FENCE = re.compile(r"^```(?P<kind>\S*)[^\n]*\n(?P<body>.*?)^```$", re.MULTILINE
 _COMMENT = re.compile(r"<!-- (needs: (?P<service>[\w-]+)|not run) -->\s*$")
 _FILE = re.compile(r"<!-- file: (?P<module>\S+)\.py -->\s*$")
 _DECLARED_LOG = re.compile(r"<!-- logs: (.+?) -->")
-_IMPORT_FOLDER = re.compile(r"<!-- imports from: (\S+) -->")
-_ROOT = Path(__file__).parents[2]
 
 UNEXPECTED_WARNING = "unexpected warning"
 
@@ -102,7 +99,6 @@ def run(page: Path, services: frozenset[str]) -> None:
     """
     text = page.read_text(encoding="utf-8")
     unexpected = _watch_warnings(_DECLARED_LOG.findall(text))
-    sys.path.extend(str(_ROOT / folder) for folder in _IMPORT_FOLDER.findall(text))
     page_names = _names_of("page")
     for block in python_blocks(page):
         if block.is_run and (block.service is None or block.service in services):

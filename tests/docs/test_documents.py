@@ -27,7 +27,6 @@ _PAGES_WITH_LINKS = sorted({*_PAGES, *_ROOT.glob("*.md")})
 _PYRIGHT_PAGES = [
     _ROOT / "README.md",
     *sorted((_ROOT / "docs/tutorial").glob("*.md")),
-    _ROOT / "docs/how-to/fastapi.md",
     _ROOT / "docs/how-to/flask-and-scripts.md",
     _ROOT / "docs/how-to/aggregates.md",
     _ROOT / "docs/how-to/subscribers.md",
@@ -185,10 +184,7 @@ def test_the_getting_started_pages_pass_pyright(tmp_path: Path) -> None:
     pytest.importorskip("pyright")
     programs = _write_programs(_PYRIGHT_PAGES, tmp_path)
     # The default rules, as in a reader's project, without the slow inference of Celery's types.
-    config = {
-        "useLibraryCodeForTypes": False,
-        "extraPaths": [str(_ROOT / "examples/fastapi_service")],
-    }
+    config = {"useLibraryCodeForTypes": False}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(config))
 
     done = subprocess.run(
