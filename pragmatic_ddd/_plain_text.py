@@ -20,5 +20,8 @@ def forbidden_character_note(text: object) -> str:
 
 
 def log_safe(text: str) -> str:
-    """Escape the forbidden characters of a text from a message, which could forge a log line."""
+    """Escape the forbidden characters, which could forge a line of a log, a terminal or a page.
+
+    A valid id stays as it is, so that an operator can copy it.
+    """
     return text if text.isprintable() else _FORBIDDEN.sub(lambda found: repr(found[0])[1:-1], text)

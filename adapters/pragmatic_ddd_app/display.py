@@ -13,13 +13,6 @@ _PREAMBLE = re.compile(
 )
 
 
-def escaped(text: str) -> str:
-    """Replace line breaks and control, bidirectional and other invisible characters."""
-    if text.isprintable():
-        return text
-    return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
-
-
 def without_passwords(text: str) -> str:
     """Mask the password of each URL and connection string."""
     return _PASSWORD.sub(r"\1\2***", text)

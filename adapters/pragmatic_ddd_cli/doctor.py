@@ -22,6 +22,7 @@ import typer
 
 from pragmatic_ddd.application.configuration.setting_types import duration
 from pragmatic_ddd.application.diagnosis import Severity, counted
+from pragmatic_ddd_app.doctor.implicit_children import configure_for_notes
 from pragmatic_ddd_app.doctor.subscriber_checks import LagResult, SubscribersResult
 from pragmatic_ddd_app.wiring.arguments import ALL_ROLES, checked_roles
 from pragmatic_ddd_cli import options
@@ -37,6 +38,7 @@ from pragmatic_ddd_cli.terminal import (
     progress_bar,
 )
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, CheckResult, DatabaseChecks
+from pragmatic_ddd_sqlalchemy.session.structure.unmapped_fields import roots_in
 
 _PREFETCHED = "; a consumer may be stuck on prefetched ones, which only its health report shows"
 _INDENT = " " * 9
@@ -118,6 +120,7 @@ def _results(
     target: Target, roles: str | None, skip: Sequence[str], threshold: dt.timedelta
 ) -> list[CheckResult]:
     if target.app is not None:
+        configure_for_notes(roots_in(target.app._wiring.metadata))  # noqa: SLF001
         with _decoding_bar() as on_progress:
             if roles is None:
                 return target.app._check_all_roles(skip, threshold, on_progress)  # noqa: SLF001

@@ -17,8 +17,9 @@ from rich.progress import MofNCompleteColumn, Progress
 from rich.table import Column, Table
 from rich.text import Text
 
+from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.log_lines import OneLineFormatter, one_line
-from pragmatic_ddd_app.display import escaped, without_passwords
+from pragmatic_ddd_app.display import without_passwords
 
 SUCCESS = 0
 FAILURE = 1
@@ -47,7 +48,7 @@ def printable(value: object) -> str:
     """Format a value, escaping line breaks and terminal control characters."""
     if isinstance(value, dt.datetime):
         return value.strftime("%Y-%m-%dT%H:%M:%SZ")
-    return escaped("-" if value is None else str(value))
+    return log_safe("-" if value is None else str(value))
 
 
 def print_line(text: str = "") -> None:

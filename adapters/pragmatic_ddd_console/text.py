@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 import attrs
 from markupsafe import Markup
 
-from pragmatic_ddd_app.display import counted, duration, escaped, number, without_preamble
+from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd_app.display import counted, duration, number, without_preamble
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 _MAX_PAYLOAD_BYTES = 64_000
@@ -35,12 +36,12 @@ class Payload:
 
 def printable(value: object) -> object:
     """Replace control, bidirectional and other invisible characters in text with escapes."""
-    return escaped(value) if isinstance(value, str) and not isinstance(value, Markup) else value
+    return log_safe(value) if isinstance(value, str) and not isinstance(value, Markup) else value
 
 
 def lines(value: str) -> Markup:
     """Return printable text that keeps its line breaks."""
-    return Markup("\n").join(map(escaped, value.split("\n")))
+    return Markup("\n").join(map(log_safe, value.split("\n")))
 
 
 def shortened(value: str, length: int = 200) -> str:

@@ -45,7 +45,9 @@ def exceeds_size(event: object, limit_bytes: int, scalars: frozenset[type]) -> b
                     limit_bytes -= 1
                 elif (layout := _layout(kind, scalars)) is _Container.MAPPING:
                     limit_bytes -= 2 * len(value) + 1  # the braces, colons and commas
-                    below += (value, value.values())
+                    # Any other key, such as a typed id, is written without its field names.
+                    text_keys = (key for key in value if type(key) is str)
+                    below += (text_keys, value.values())
                 elif layout is _Container.ARRAY:
                     limit_bytes -= len(value) + 1  # the brackets and commas
                     below.append(value)

@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.log_lines import one_line
 from pragmatic_ddd.ports import IOutboxOperations, OutboxEntry, OutboxStatus
 
@@ -107,7 +108,7 @@ def _change(
     return CommandOutput(
         lines=[template.format(f"{changed} of {len(ids)}")],
         remarks=[
-            f"{_printable(one)}: ignored, {_state(entry)}"
+            f"{log_safe(one)}: ignored, {_state(entry)}"
             for one, entry in before.items()
             if entry is None or entry.status not in states
         ],
@@ -133,9 +134,4 @@ def _columns(entry: OutboxEntry) -> str:
         entry.created_at.isoformat(timespec="seconds"),
         one_line(entry.last_error or ""),
     ]
-    return "\t".join(map(_printable, columns))
-
-
-def _printable(text: str) -> str:
-    """Escape line breaks, tabs and terminal control characters."""
-    return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
+    return "\t".join(map(log_safe, columns))

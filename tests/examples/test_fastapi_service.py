@@ -16,6 +16,7 @@ import httpx
 import pytest
 import sqlalchemy as sa
 
+from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import EVERY_ROW
 from tests.docs.page import python_blocks
 from tests.support import servers
 from tests.support.databases import own_database
@@ -195,6 +196,11 @@ def test_a_second_aggregate_is_migrated_and_served(
         )
 
         assert migrated.returncode == 0, migrated.stderr
+        if database == "postgresql":  # Alembic does not compare the conditions of indexes
+            inspector = sa.inspect(sa.create_engine(own_url, poolclass=sa.NullPool))
+            indexes = {index["name"]: index for index in inspector.get_indexes("outbox_message")}
+            options = indexes["outbox_message_aggregate"]["dialect_options"]
+            assert EVERY_ROW in options["postgresql_where"]
         with project.served() as client:
             assert client.post("/wishlists", json=[_TEXT]).json() == [_TEXT]
             _use_the_shop(client)

@@ -25,7 +25,9 @@ def implicit_child_notes(roots: Iterable[Mapper[Any]]) -> Iterator[Note]:
     named: set[Relationship] = set()  # a subclass inherits invariants and relationships
     for root in roots:
         cls: type = root.class_
-        if not invariants_of(cls) or not _try_to_configure(root):
+        # Reading the relationships would configure the mappers, perhaps before all are imported.
+        is_configured = all(mapper.configured for mapper in registry_mappers(root))
+        if not invariants_of(cls) or not is_configured:
             continue
         implicit = [
             relationship
@@ -56,20 +58,21 @@ def _child_relationships(root: Mapper[Any]) -> list[Relationship]:
     return list(found)
 
 
-def _try_to_configure(root: Mapper[Any]) -> bool:
-    """Have SQLAlchemy add the backrefs and find each relationship's direction, if it can."""
-    relationships = [
-        relationship
-        for mapper in registry_mappers(root)
-        if not mapper.configured
-        for relationship in declared_relationships(mapper)
-    ]
-    # Configuring before a related model is imported would break the mapping permanently.
-    if not all(map(declared_target, relationships)):
-        return False
-    try:
-        root.registry.configure(cascade=True)
-    except Exception:  # a listener can raise anything, and a note must not fail the check
-        _logger.debug("cannot configure the mapper of %s", root.class_.__name__, exc_info=True)
-        return False
-    return True
+def configure_for_notes(roots: Iterable[Mapper[Any]]) -> None:
+    """Have SQLAlchemy add the backrefs and find each relationship's direction, if it can.
+
+    A failure breaks the mapping permanently, so only a process that then exits may call it.
+    """
+    for root in roots:
+        relationships = [
+            relationship
+            for mapper in registry_mappers(root)
+            if not mapper.configured
+            for relationship in declared_relationships(mapper)
+        ]
+        if not invariants_of(root.class_) or not all(map(declared_target, relationships)):
+            continue
+        try:
+            root.registry.configure(cascade=True)
+        except Exception:  # a listener can raise anything, and a note must not fail the checks
+            _logger.debug("cannot configure the mapper of %s", root.class_.__name__, exc_info=True)

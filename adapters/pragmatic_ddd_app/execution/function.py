@@ -92,7 +92,7 @@ class CommandFunction:
         except TypeError as error:
             # A wrapper that takes only *args is passed no session and no service.
             advice = decorator_advice(self._function)
-            if advice and "() missing " in str(error):
+            if advice and "() missing " in str(error) and _takes_any_arguments(self._function):
                 error.add_note(f"command {self.name!r} lacks an argument{advice}")
             raise
 
@@ -189,3 +189,8 @@ def _promises_value(function: Callable[..., object]) -> bool:
         return False
     is_one_type = isinstance(annotation, type | typing.NewType)
     return is_one_type and annotation not in (types.NoneType, object, Any)
+
+
+def _takes_any_arguments(function: Callable[..., object]) -> bool:
+    parameters = inspect.signature(function).parameters.values()
+    return any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters)

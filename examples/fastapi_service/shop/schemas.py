@@ -9,7 +9,8 @@ from shop.money import Money
 OrderId = Annotated[str, StringConstraints(pattern=r"^[a-z0-9-]+$", max_length=40)]
 # Any text without control characters. PostgreSQL cannot store NUL.
 Product = Annotated[
-    str, StringConstraints(strip_whitespace=True, pattern=r"^[^\x00-\x1f]+$", max_length=40)
+    str,
+    StringConstraints(strip_whitespace=True, pattern=r"^[^\x00-\x1f\x7f-\x9f]+$", max_length=40),
 ]
 
 

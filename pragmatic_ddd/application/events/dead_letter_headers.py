@@ -7,6 +7,7 @@ from typing import Final
 
 from pragmatic_ddd.application.events.retries import Failure
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_AT
+from pragmatic_ddd.application.log_lines import error_text
 
 _MAX_ERROR_CHARACTERS: Final = 2000
 _SHORT_ERROR_CHARACTERS: Final = 200
@@ -21,6 +22,8 @@ def dead_letter_headers(failure: Failure, *, short: bool = False) -> dict[str, s
         short: Truncate the error further, for a message that would otherwise be too large.
     """
     error = "".join(traceback.format_exception_only(failure.error)).strip()
+    if isinstance(failure.error, BaseExceptionGroup):
+        error = f"{type(failure.error).__name__}: {error_text(failure.error)}"
     limit = _SHORT_ERROR_CHARACTERS if short else _MAX_ERROR_CHARACTERS
     return {
         **{name: _UNPRINTABLE.sub(" ", text) for name, text in failure.details.items()},

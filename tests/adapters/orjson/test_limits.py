@@ -120,6 +120,17 @@ def test_the_size_estimate_omits_the_fields_of_a_subclass_that_is_written_as_tex
     assert_not_rejected(Noted(aggregate_id="1", nodes=(NamedNode(),) * 200), serializer)
 
 
+def test_the_size_estimate_omits_the_field_name_of_a_typed_key():
+    @attrs.frozen
+    class Sku:
+        stock_keeping_unit: str
+
+    class Counted(DomainEvent, name="test.counted"):
+        stock: dict[Sku, int]
+
+    assert_not_rejected(Counted(aggregate_id="1", stock={Sku(str(n)): 1 for n in range(200)}))
+
+
 def test_the_size_estimate_allows_for_a_format_that_compresses_bytes():
     class Scanned(DomainEvent, name="test.scanned"):
         image: bytes

@@ -26,7 +26,12 @@ def upgrade() -> None:
         # the other databases. The server's default may be latin1.
         op.execute("ALTER DATABASE CHARACTER SET utf8mb4 COLLATE utf8mb4_bin")
     create_tables(*LIBRARY_TABLES)
-    op.create_index("outbox_message_aggregate", "outbox_message", ["aggregate_id"])
+    op.create_index(
+        "outbox_message_aggregate",
+        "outbox_message",
+        ["aggregate_id"],
+        postgresql_where=sa.text("attempts >= 0"),  # so that only an operator's lookups use it
+    )
     op.create_table(
         "orders",
         sa.Column("id", sa.String(40), primary_key=True),

@@ -1,11 +1,18 @@
 """``doctor`` notes the relationships that only an invariant makes part of an aggregate."""
 
+import contextlib
+import io
+import json
+import sys
+import types
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, invariant
 from pragmatic_ddd_app import Application, Versioned
+from pragmatic_ddd_cli import main
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 
 OUTSIDE = {"info": {"pragmatic_ddd.child": False}}
@@ -53,14 +60,20 @@ def a_reply(base):
 
 
 def notes_about(base, *_models):
-    """Run the check. The registry refers to the models only weakly, so the caller passes them."""
-    engine = sa.create_engine("sqlite://", poolclass=sa.NullPool)
-    app = Application.service("implicit", engine, metadata=base.metadata, roles=[])
-    results = app.run_checks(skip=set(CHECKS) - {"aggregates"})
+    """Run the command. The registry refers to the models weakly, so the caller passes them."""
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(io.StringIO()) as out:
+        app = an_app(base)
+        patch.setitem(sys.modules, "implicit", types.SimpleNamespace(app=app))
+        skipped = [f"--skip={check}" for check in CHECKS if check != "aggregates"]
+        exit_code = main(["doctor", "--app", "implicit:app", "--strict", "--json", *skipped])
     app.store.close()
-    result = results[CHECKS.index("aggregates")]
-    assert (result.status, result.findings) == ("ok", ())  # only findings decide the exit code
-    return [str(note) for note in result.notes]
+    assert exit_code == 0
+    return [f"{note['problem']}: {note['fix']}" for note in json.loads(out.getvalue())["notes"]]
+
+
+def an_app(base):
+    engine = sa.create_engine("sqlite://", poolclass=sa.NullPool)
+    return Application.service("implicit", engine, metadata=base.metadata, roles=[])
 
 
 def test_relationships_and_backrefs_are_named_at_any_depth(base):
@@ -123,6 +136,23 @@ def test_a_related_model_can_be_imported_after_the_check(base):
     assert notes_about(base, account) == []
 
     post = a_post(base)
+
+    assert account(posts=[post(id=7)]).posts[0].id == 7
+
+
+def test_a_program_can_define_a_link_table_after_running_the_checks(base):
+    account = an_account(base, secondary="likes")
+    post = a_post(base)
+    app = an_app(base)
+    app.run_checks(skip=set(CHECKS) - {"aggregates"})
+    app.store.close()
+
+    sa.Table(
+        "likes",
+        base.metadata,
+        sa.Column("account_id", sa.ForeignKey("accounts.id")),
+        sa.Column("post_id", sa.ForeignKey("posts.id")),
+    )
 
     assert account(posts=[post(id=7)]).posts[0].id == 7
 

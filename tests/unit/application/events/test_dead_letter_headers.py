@@ -15,6 +15,14 @@ def test_the_headers_give_attempts_time_and_a_printable_error():
     assert headers == {"dead_letter_attempts": "3", "dead_letter_error": "ValueError: Größe a b"}
 
 
+def test_the_error_of_a_group_lists_its_members():
+    group = ExceptionGroup("tasks failed", [ValueError("no such address")])
+
+    headers = dead_letter_headers(Failure(group))
+
+    assert "ValueError: no such address" in headers["dead_letter_error"]
+
+
 @pytest.mark.parametrize(("short", "length"), [(False, 2000), (True, 200)])
 def test_a_long_error_is_truncated(short, length):
     headers = dead_letter_headers(Failure(ValueError("x" * 5000)), short=short)
