@@ -1,0 +1,33 @@
+"""Messages that are abandoned while their lane is being sent."""
+
+from pragmatic_ddd.application.outbox.delivery.results import BatchResults
+from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
+from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, StoredMessage
+
+
+def claimed_row(row):
+    message = OutboxMessage(
+        message_id=f"m{row}",
+        aggregate_type="shop.order",
+        aggregate_id="o1",
+        event_type="shop.order.paid",
+        payload=b"{}",
+    )
+    claim = ClaimedMessage(id=row, message=message, claim_token="token", deadline=30)
+    return StoredMessage(id=row, message=message, claim=claim)
+
+
+def test_a_message_behind_a_send_in_flight_is_abandoned_only_once():
+    queue = EagerQueue(10)
+    successor = claimed_row(2)
+    queue.put([claimed_row(1)], token=None, give_up_at=30)
+    lane, in_flight = queue.next_run()
+    queue.put([successor], token=None, give_up_at=30)
+
+    assert queue.abandon_all() == [successor]
+
+    results = BatchResults()
+    results.untried += in_flight
+    queue.finish(lane, results)
+    [finished] = queue.take_finished(wait=False)
+    assert queue.advance(finished) == []
