@@ -18,13 +18,13 @@ STATUSES: dict[type[Exception], int] = {
     VersionMismatchError: 412,  # before its base class
     ConcurrencyError: 409,
     DomainError: 422,
-    ScrollPositionError: 422,
 }
 
 
 def add_error_responses(api: FastAPI) -> None:
     for kind in STATUSES:
         api.add_exception_handler(kind, error_response)
+    api.add_exception_handler(ScrollPositionError, invalid_cursor_response)
     api.exception_handler(RequestValidationError)(invalid_request_response)
 
 
@@ -33,6 +33,10 @@ async def error_response(request: Request, error: Exception) -> JSONResponse:
         raise error  # these DomainErrors are bugs in the model, not in the request
     status = next(code for kind, code in STATUSES.items() if isinstance(error, kind))
     return JSONResponse({"detail": str(error)}, status)
+
+
+async def invalid_cursor_response(request: Request, error: Exception) -> JSONResponse:
+    return JSONResponse({"detail": "invalid cursor: pass the next_cursor of a page"}, 422)
 
 
 async def invalid_request_response(request: Request, error: RequestValidationError) -> JSONResponse:
