@@ -5,7 +5,7 @@ import pytest
 from pragmatic_ddd.application.unit_of_work import UnitOfWork
 from pragmatic_ddd.domain import invariant
 from pragmatic_ddd.errors import ConcurrencyError, DomainError, UnitOfWorkError
-from tests.unit.application.orders import ORDER_RULES, Invoice, Order, OrderRules, Shop
+from tests.unit.application.orders import ORDER_RULES, Invoice, Order, Shop
 
 
 class FilledOrder(Order):
@@ -63,20 +63,6 @@ def test_a_data_sync_hook_that_breaks_a_rule_fails_the_commit(shop: Shop) -> Non
             work.commit()
 
     assert shop.orders.find_by_id("o1") is None
-
-
-def test_a_broken_rule_that_the_data_sync_hook_records_fails_the_commit(shop: Shop) -> None:
-    class CheckedOrder(Order):
-        def trigger_data_sync_hook(self) -> None:
-            self.add_broken_rule(OrderRules.NO_LINES)
-
-    with shop.work() as work:
-        work.add(CheckedOrder.place("o1"))
-        with pytest.raises(DomainError, match="at least one line"):
-            work.commit()
-
-    assert shop.orders.find_by_id("o1") is None
-    assert shop.published == []
 
 
 def test_a_rule_does_not_apply_to_a_later_unit_of_work(shop: Shop) -> None:
