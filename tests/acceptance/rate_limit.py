@@ -16,8 +16,8 @@ from pathlib import Path
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import RateLimit
-from tests.adapters.sqlalchemy.durable.service import Step, an_app
 from tests.support.databases import own_database
+from tests.support.durable.service import Step, an_app
 from tests.support.waiting import eventually
 
 WORKERS = 3

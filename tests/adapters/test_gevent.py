@@ -3,9 +3,9 @@
 import pytest
 
 from tests.adapters.rabbitmq.space import a_space
-from tests.adapters.redis.shop import a_client, forget, unique
 from tests.support.databases import own_database
 from tests.support.script import run_program
+from tests.support.shops.redis import a_client, forget, unique
 
 pytestmark = pytest.mark.extended
 

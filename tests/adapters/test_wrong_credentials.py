@@ -6,10 +6,8 @@ import pytest
 
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_rabbitmq import TopologyMode
-from tests.adapters.kafka import shop as kafka
-from tests.adapters.rabbitmq import shop as rabbitmq
-from tests.adapters.redis import shop as redis
 from tests.support import servers
+from tests.support.shops import kafka, rabbitmq, redis
 
 pytestmark = pytest.mark.parametrize(
     "broker",

@@ -6,8 +6,8 @@ from contextlib import AbstractContextManager, nullcontext
 
 import attrs
 
-from tests.benchmarks.databases import BenchDatabase
-from tests.benchmarks.fill import Rows, fill
+from tests.support.costs.databases import BenchDatabase
+from tests.support.costs.fill import Rows, fill
 
 _WARM_UP = 1_000
 

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol
 
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.handwritten_attributes import Sendable
 from tests.benchmarks.handwritten_order import waves
+from tests.support.costs.databases import BenchError
 
 
 class IBareClient(Protocol):

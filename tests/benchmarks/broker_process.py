@@ -9,9 +9,9 @@ from typing import NoReturn
 import attrs
 
 from pragmatic_ddd_rocketmq import leave_process
-from tests.acceptance.brokers.catalogue import NAMES, broker
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
+from tests.support.brokers.catalogue import NAMES, broker
+from tests.support.costs.databases import BenchError
 
 SERVICES = ("kafka", "rabbitmq", "redis", "rocketmq")
 

@@ -20,17 +20,17 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.acceptance.brokers.broker import Lane
-from tests.acceptance.brokers.catalogue import broker
 from tests.benchmarks.bare_client import IBareClient, bare_client, send_in_order
 from tests.benchmarks.counting import counting
-from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
-from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.handwritten_postgresql import HandwrittenPostgreSql
 from tests.benchmarks.measurement import Contender, in_turn
-from tests.benchmarks.orders import OrderChanged
 from tests.benchmarks.quiet_machine import DATABASES, leave_running
+from tests.support.brokers.broker import Lane
+from tests.support.brokers.catalogue import broker
+from tests.support.costs.databases import BenchDatabase, BenchError, bench_database
+from tests.support.costs.fill import Rows, refill
+from tests.support.costs.orders import OrderChanged
 
 BROKERS = ("kafka", "rabbitmq", "redis", "rocketmq_grpc")
 

@@ -22,9 +22,9 @@ from tests.acceptance.cdc.processes import Processes, relay
 from tests.acceptance.cdc.shop import Base, Order, OrderChanged, Shop
 from tests.acceptance.cdc.topic import PARTITIONS, Topic
 from tests.benchmarks.database_work import Work, WorkMeter
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn, percentile
+from tests.support.costs.databases import BenchError
 from tests.support.script import ROOT
 
 _FOLDER = ROOT / "build" / "bench-cdc"

@@ -23,14 +23,14 @@ from pragmatic_ddd.application.inbox import once
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
 from tests.benchmarks.broker_process import measure_each, report
-from tests.benchmarks.databases import BenchError, server_options
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.handwritten_consumers import consuming_by_hand
 from tests.benchmarks.measurement import Contender, in_turn
-from tests.benchmarks.orders import OrderChanged
 from tests.benchmarks.topics import bench_topic, event_manager, publish, stored_message
 from tests.benchmarks.verification import Step, check_delivered
 from tests.support import servers
+from tests.support.costs.databases import BenchError, server_options
+from tests.support.costs.orders import OrderChanged
 from tests.support.inboxes import InboxDatabase, inbox_database
 
 _AGGREGATES = 200

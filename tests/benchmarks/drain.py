@@ -7,13 +7,13 @@ from contextlib import ExitStack
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.ports import IEventMetrics
-from tests.benchmarks.databases import BenchDatabase, bench_database
-from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.handwritten_mariadb import HandwrittenMariaDb
 from tests.benchmarks.handwritten_postgresql import HandwrittenPostgreSql
 from tests.benchmarks.measurement import Contender, in_turn
-from tests.benchmarks.publisher import NoPublisher
+from tests.support.costs.databases import BenchDatabase, bench_database
+from tests.support.costs.fill import Rows, refill
+from tests.support.costs.publisher import NoPublisher
 
 _ROUNDS = 5
 _WARM_UP = 1_000

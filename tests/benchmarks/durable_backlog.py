@@ -17,10 +17,8 @@ from pathlib import Path
 import attrs
 import sqlalchemy as sa
 
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn
-from tests.benchmarks.orders import OrderChanged
 from tests.benchmarks.subscribers import (
     BATCH_SIZE,
     Effects,
@@ -30,6 +28,8 @@ from tests.benchmarks.subscribers import (
     subscribe,
 )
 from tests.benchmarks.verification import check_delivered
+from tests.support.costs.databases import BenchError
+from tests.support.costs.orders import OrderChanged
 
 _STEPS = 10  # events per aggregate
 _TABLES = ("durable_delivery", "durable_queue")

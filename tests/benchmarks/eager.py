@@ -22,12 +22,12 @@ from sqlalchemy.pool import PoolProxiedConnection
 from pragmatic_ddd.application.outbox.config import EagerPoolConfig
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitsOfWork
-from tests.benchmarks.application import Application
-from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Contender, in_turn, percentile
-from tests.benchmarks.orders import Order
-from tests.benchmarks.publisher import NoPublisher
+from tests.support.costs.application import Application
+from tests.support.costs.databases import BenchDatabase, BenchError, bench_database
+from tests.support.costs.orders import Order
+from tests.support.costs.publisher import NoPublisher
 from tests.support.waiting import wait_for
 
 _BLOCK = 20

@@ -25,9 +25,9 @@ from pragmatic_ddd_app import Application, DomainEvent, MessageContext, Retry
 from pragmatic_ddd_sqlalchemy import durable_tables
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.subscribers import own_schema
+from tests.support.costs.databases import BenchError
 
 _WORKERS = 2
 _CONCURRENCY = 2

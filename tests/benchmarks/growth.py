@@ -17,12 +17,12 @@ from pragmatic_ddd.errors import EventRejectedError
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd.ports.outbox_message import Delivered
 from tests.benchmarks.backlog import Backlog
-from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
 from tests.benchmarks.drain import relay_drains
-from tests.benchmarks.fill import Rows, fill, insert, refill
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Contender, in_turn
-from tests.benchmarks.publisher import RECEIPT, NoPublisher
+from tests.support.costs.databases import BenchDatabase, BenchError, bench_database
+from tests.support.costs.fill import Rows, fill, insert, refill
+from tests.support.costs.publisher import RECEIPT, NoPublisher
 
 _STUCK = 2
 _BATCH = 200

@@ -14,9 +14,9 @@ from typing import Any
 
 import orjson
 
-from tests.acceptance.brokers.broker import Lane
-from tests.benchmarks.orders import OrderChanged
 from tests.support import servers
+from tests.support.brokers.broker import Lane
+from tests.support.costs.orders import OrderChanged
 
 Handle = Callable[[str, dict[str, Any]], None]  # takes the message id and the parsed body
 

@@ -14,9 +14,9 @@ import attrs
 import pymysql
 import sqlalchemy as sa
 
-from tests.benchmarks.databases import BenchDatabase
 from tests.benchmarks.handwritten_postgresql import message_of, publish
 from tests.support import servers
+from tests.support.costs.databases import BenchDatabase
 
 _Confirmed = Sequence[tuple[int, str]]
 

@@ -15,9 +15,9 @@ import attrs
 import psycopg
 import sqlalchemy as sa
 
-from tests.benchmarks.databases import BenchDatabase, server_options
-from tests.benchmarks.publisher import RECEIPT
 from tests.support import servers
+from tests.support.costs.databases import BenchDatabase, server_options
+from tests.support.costs.publisher import RECEIPT
 
 BATCH = 200
 

@@ -8,9 +8,9 @@ from urllib.parse import unquote, urlsplit
 import amqp
 import attrs
 
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.handwritten_attributes import Sendable, attributes_by_hand
 from tests.support import servers
+from tests.support.costs.databases import BenchError
 
 _PATIENCE_SECONDS = 30
 _PERSISTENT = 2

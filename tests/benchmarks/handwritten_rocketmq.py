@@ -26,8 +26,8 @@ from pragmatic_ddd_rocketmq.client import (
     SendResult,
     load_native_library,
 )
-from tests.benchmarks.databases import BenchError
 from tests.support import servers
+from tests.support.costs.databases import BenchError
 
 _OK = 0
 _MOST_TRIES = 20

@@ -14,11 +14,11 @@ from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.ports import IEventManager
 from tests.benchmarks.bare_client import bare_client
 from tests.benchmarks.broker_process import measure_each, report
-from tests.benchmarks.databases import BenchDatabase, bench_database
-from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn
 from tests.benchmarks.topics import bench_topic, event_manager
+from tests.support.costs.databases import BenchDatabase, bench_database
+from tests.support.costs.fill import Rows, refill
 
 _AGGREGATES = {"unique": None, "hot_10": 10, "hot_1": 1}
 _ROWS = 10_000

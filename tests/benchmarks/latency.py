@@ -20,14 +20,14 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests.acceptance.brokers.broker import Lane
 from tests.benchmarks.broker_process import measure_each, report
-from tests.benchmarks.databases import BenchError, bench_database
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import percentile
-from tests.benchmarks.orders import Order, OrderChanged, map_orders
 from tests.benchmarks.topics import bench_topic, event_manager
 from tests.benchmarks.verification import check_delivered
+from tests.support.brokers.broker import Lane
+from tests.support.costs.databases import BenchError, bench_database
+from tests.support.costs.orders import Order, OrderChanged, map_orders
 
 _MODULE = "tests.benchmarks.latency"
 _COMMITS_PER_SECOND = 100

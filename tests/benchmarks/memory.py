@@ -15,10 +15,10 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
-from tests.benchmarks.databases import bench_database, engine_of
-from tests.benchmarks.fill import Rows, fill
 from tests.benchmarks.findings import Findings
-from tests.benchmarks.publisher import NoPublisher
+from tests.support.costs.databases import bench_database, engine_of
+from tests.support.costs.fill import Rows, fill
+from tests.support.costs.publisher import NoPublisher
 
 _LOOKS = 20
 _SHORT = 20_000

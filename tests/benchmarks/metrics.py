@@ -3,10 +3,10 @@
 from prometheus_client import CollectorRegistry
 
 from pragmatic_ddd_prometheus import PrometheusMetrics
-from tests.benchmarks.databases import bench_database
 from tests.benchmarks.drain import rate_of, relay_drains
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn
+from tests.support.costs.databases import bench_database
 
 
 def run(*, quick: bool) -> Findings:

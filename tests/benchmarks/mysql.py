@@ -6,12 +6,12 @@ from pathlib import Path
 from unittest import mock
 
 from tests.benchmarks import store
-from tests.benchmarks.databases import bench_database
 from tests.benchmarks.drain import rate_of, relay_drains
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.handwritten_mariadb import HandwrittenMariaDb
 from tests.benchmarks.measurement import in_turn
 from tests.services.disposable import disposable
+from tests.support.costs.databases import bench_database
 
 
 def run(*, quick: bool) -> Findings:

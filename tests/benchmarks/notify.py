@@ -19,10 +19,10 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
-from tests.benchmarks.databases import BenchError, bench_database, engine_of
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn, percentile
-from tests.benchmarks.publisher import NoPublisher
+from tests.support.costs.databases import BenchError, bench_database, engine_of
+from tests.support.costs.publisher import NoPublisher
 
 _KIND = "postgresql"
 _POLLING = OutboxRelayConfig(poll_interval=dt.timedelta(seconds=1))

@@ -10,10 +10,10 @@ import httpx
 
 from pragmatic_ddd_console import Console
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
-from tests.benchmarks.databases import BenchError, bench_database
-from tests.benchmarks.fill import Rows, fill
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn
+from tests.support.costs.databases import BenchError, bench_database
+from tests.support.costs.fill import Rows, fill
 
 _DEAD_LETTERS = 20
 _WAITING = 1000

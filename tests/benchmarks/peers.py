@@ -29,15 +29,15 @@ from txoutbox.adapters.postgres import PostgresStorage
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from tests.benchmarks import durable_peers
-from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
-from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.jobs import comparison as jobs
 from tests.benchmarks.measurement import Contender, in_turn
-from tests.benchmarks.publisher import NoPublisher
 from tests.benchmarks.table import show
 from tests.benchmarks.verification import check_delivered
 from tests.benchmarks.whole_path import comparison as whole_path
+from tests.support.costs.databases import BenchDatabase, BenchError, bench_database
+from tests.support.costs.fill import Rows, refill
+from tests.support.costs.publisher import NoPublisher
 
 _REPORT = Path("build/bench-peers.json")
 _PEERS = {

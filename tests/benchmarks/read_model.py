@@ -15,8 +15,8 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd_app import Application
-from tests.adapters.sqlalchemy.durable.service import Echo, Step
 from tests.support.databases import own_database
+from tests.support.durable.service import Echo, Step
 
 EVENTS_PER_AGGREGATE = 5
 PROBE_SECONDS = 0.1

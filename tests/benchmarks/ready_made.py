@@ -17,13 +17,13 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests.benchmarks.databases import BenchError, bench_database
 from tests.benchmarks.drain import rate_of
-from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn, percentile
-from tests.benchmarks.orders import Order, OrderChanged, map_orders
-from tests.benchmarks.publisher import RECEIPT
+from tests.support.costs.databases import BenchError, bench_database
+from tests.support.costs.fill import Rows, refill
+from tests.support.costs.orders import Order, OrderChanged, map_orders
+from tests.support.costs.publisher import RECEIPT
 
 _BLOCK = 5
 _TICK_SECONDS = 0.001

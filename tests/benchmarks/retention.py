@@ -10,12 +10,12 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
-from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
 from tests.benchmarks.drain import rate_of, relay_drains
-from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Measured, in_turn
-from tests.benchmarks.publisher import NoPublisher
+from tests.support.costs.databases import BenchDatabase, BenchError, bench_database
+from tests.support.costs.fill import Rows, refill
+from tests.support.costs.publisher import NoPublisher
 
 _EXPIRED_SECONDS = 8 * 24 * 3600
 _EXPIRED_PER_PENDING = 6  # more than a relay purges while it drains

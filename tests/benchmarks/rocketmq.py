@@ -19,14 +19,14 @@ from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from tests.benchmarks.counting import Counting
-from tests.benchmarks.databases import BenchDatabase, bench_database
-from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.handwritten_rocketmq import HandwrittenRocketMq
 from tests.benchmarks.measurement import Contender, in_turn
-from tests.benchmarks.orders import OrderChanged
 from tests.services.admin import create_topic
 from tests.support import servers
+from tests.support.costs.databases import BenchDatabase, bench_database
+from tests.support.costs.fill import Rows, refill
+from tests.support.costs.orders import OrderChanged
 
 _AGGREGATES = 500
 _WARM_UP = 5_000  # brokers that have just been started compile what they do often

@@ -25,12 +25,12 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import durable_tables
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.table import show
 from tests.services.port import Port
 from tests.services.postgresql import PostgreSql
 from tests.services.service import Service
+from tests.support.costs.databases import BenchError
 from tests.support.waiting import wait_for
 
 _EVENT_NAME = "bench.order.noted"

@@ -15,11 +15,11 @@ from pragmatic_ddd.application.outbox.relay.batches import RelayRound
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.errors import EventPublishError, EventRejectedError
 from pragmatic_ddd.ports import OutboxMessage, Receipt
-from tests.adapters.sqlalchemy.statements import statements_of
-from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
-from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
-from tests.benchmarks.publisher import NoPublisher
+from tests.support.costs.databases import BenchDatabase, BenchError, bench_database
+from tests.support.costs.fill import Rows, refill
+from tests.support.costs.publisher import NoPublisher
+from tests.support.sqlalchemy.statements import statements_of
 
 _BATCH = 200
 _CLEAN = Rows(count=_BATCH)

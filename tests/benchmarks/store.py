@@ -10,12 +10,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 
-from tests.benchmarks.application import Application, ReservationOnly
-from tests.benchmarks.databases import DATABASES, BenchError, bench_database
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import Contender, Measured, in_turn
-from tests.benchmarks.orders import Order
-from tests.benchmarks.publisher import NoPublisher
+from tests.support.costs.application import Application, ReservationOnly
+from tests.support.costs.databases import DATABASES, BenchError, bench_database
+from tests.support.costs.orders import Order
+from tests.support.costs.publisher import NoPublisher
 
 _BLOCK = 5  # short, so that what slows the machine down slows all contenders of a round
 _WARM_UP = 1  # garbage is collected before a block, which leaves nothing in the caches

@@ -23,13 +23,13 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from pragmatic_ddd.ports import IEventManager, OutboxMessage
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_kafka.messages import outgoing
-from tests.acceptance.brokers.broker import Lane
-from tests.benchmarks.databases import BenchError, server_options
 from tests.benchmarks.measurement import Contender
-from tests.benchmarks.orders import OrderChanged
 from tests.benchmarks.topics import bench_topic, event_manager, publish, stored_message
 from tests.benchmarks.verification import Step, check_delivered
 from tests.support import servers
+from tests.support.brokers.broker import Lane
+from tests.support.costs.databases import BenchError, server_options
+from tests.support.costs.orders import OrderChanged
 
 PARTITIONS = 4
 BATCH_SIZE = 100

@@ -3,8 +3,8 @@
 import pytest
 import sqlalchemy as sa
 
-from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser, PostgresqlParser
 from tests.support import servers
+from tests.support.costs.proxy import CountingProxy, MysqlParser, PostgresqlParser
 
 
 def counts_of_a_transaction(url, new_parser, **connect_args: object):

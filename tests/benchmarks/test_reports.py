@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.jobs.call_log import CallLog
 from tests.benchmarks.verification import check_delivered
+from tests.support.costs.databases import BenchError
 
 _SENT = [("a", 1), ("b", 1), ("a", 2)]
 

@@ -5,8 +5,8 @@ from contextlib import ExitStack
 import pytest
 
 from tests.benchmarks import durable_backlog
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.subscribers import Effects, Workload, variant
+from tests.support.costs.databases import BenchError
 
 pytestmark = [pytest.mark.slow, pytest.mark.service("postgresql")]
 

@@ -16,13 +16,13 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.benchmarks.databases import BenchDatabase, BenchError
 from tests.benchmarks.drain import rate_of
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn, percentile
-from tests.benchmarks.orders import OrderChanged
-from tests.benchmarks.publisher import RECEIPT
 from tests.benchmarks.subscribers import Effect, application, execute, own_schema
+from tests.support.costs.databases import BenchDatabase, BenchError
+from tests.support.costs.orders import OrderChanged
+from tests.support.costs.publisher import RECEIPT
 
 _RECEIPT = Receipt(RECEIPT)
 _TIMEOUT_SECONDS = 300

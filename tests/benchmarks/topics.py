@@ -12,11 +12,11 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.ports import IEventManager, OutboxMessage, message_headers
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.acceptance.brokers.broker import Lane
-from tests.acceptance.brokers.catalogue import broker
-from tests.acceptance.brokers.topics import group_of, only
-from tests.benchmarks.orders import OrderChanged
 from tests.support import servers
+from tests.support.brokers.broker import Lane
+from tests.support.brokers.catalogue import broker
+from tests.support.brokers.topics import group_of, only
+from tests.support.costs.orders import OrderChanged
 
 SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(OrderChanged))
 

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable
 
-from tests.benchmarks.databases import BenchError
+from tests.support.costs.databases import BenchError
 
 Step = tuple[str, int]  # an aggregate's id, and the number of one of its events
 

@@ -16,9 +16,9 @@ from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_app import Application, MessageContext, enqueue
-from tests.acceptance.brokers.catalogue import broker
-from tests.adapters.sqlalchemy.durable.service import Echo
-from tests.adapters.sqlalchemy.durable.workflow import EVENTS, Begun, TimedOut, Trip
+from tests.support.brokers.catalogue import broker
+from tests.support.durable.service import Echo
+from tests.support.durable.workflow import EVENTS, Begun, TimedOut, Trip
 from tests.support.names import LOOKALIKES
 from tests.support.waiting import wait_for
 
@@ -108,7 +108,7 @@ def _leave_a_delayed_copy_and_a_dead_letter(service: Service) -> None:
 
 
 class DurableBrokerTests:
-    """``over`` is a name from ``tests/acceptance/brokers``."""
+    """``over`` is a name from ``tests/support/brokers``."""
 
     over: str
 

@@ -17,9 +17,9 @@ from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from pragmatic_ddd_rocketmq_remoting.routes import NameServers
 from tests import java_peer
-from tests.acceptance.brokers.catalogue import broker
 from tests.java_peer import VALUES, Paid, Shipped, StockChanged
 from tests.support import servers
+from tests.support.brokers.catalogue import broker
 from tests.support.waiting import wait_for
 
 _PATIENCE_SECONDS = 100
@@ -38,7 +38,7 @@ class Unrecognized(NoMetrics):
 
 
 class ForeignTopicTests:
-    """``over`` is a name from ``tests/acceptance/brokers``."""
+    """``over`` is a name from ``tests/support/brokers``."""
 
     over: str
     key = "key-1"

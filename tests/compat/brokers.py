@@ -59,7 +59,7 @@ class Broker(ExitStack):
 
 class Kafka(Broker):
     def connect(self):
-        from tests.adapters.kafka.shop import Topics
+        from tests.support.shops.kafka import Topics
 
         self.topics = Topics(servers.kafka_bootstrap())
         self.topics.create(self.topic, partitions=1)
@@ -189,7 +189,7 @@ class RocketMq(Broker):
 
     def manager(self, topics, settings):
         from pragmatic_ddd_rocketmq import RocketMqEventManager
-        from tests.adapters.rocketmq.shop import a_config
+        from tests.support.shops.rocketmq import a_config
 
         return RocketMqEventManager(a_config(max_reconsume_times=0, **settings), SERIALIZER, topics)
 
@@ -226,7 +226,7 @@ class RocketMq(Broker):
 class RocketMqGrpc(RocketMq):
     def manager(self, topics, settings):
         from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
-        from tests.adapters.rocketmq_grpc.shop import a_config
+        from tests.support.shops.rocketmq_grpc import a_config
 
         config = a_config(max_reconsume_times=0, **settings)
         return RocketMqGrpcEventManager(config, SERIALIZER, topics)

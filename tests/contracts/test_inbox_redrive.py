@@ -17,10 +17,10 @@ from pragmatic_ddd.application.inbox import (
 )
 from pragmatic_ddd.errors import ConcurrencyError, EventGapError
 from pragmatic_ddd_local import InMemoryInboxCache, InMemoryWatermarkInbox
-from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.support.databases import EVERY_DATABASE, mariadb_engine, postgresql_engine
+from tests.support.inbox_stories import brought, history, paid, redriven
 from tests.support.inboxes import inbox_database
-from tests.unit.application.inbox.stories import brought, history, paid, redriven
+from tests.support.sqlalchemy.outboxes import engine_of
 
 
 @pytest.fixture(params=["memory", "cached", *EVERY_DATABASE])

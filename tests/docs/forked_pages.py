@@ -1,7 +1,8 @@
 """Runs each page in a fork of one process that has already imported ``pragmatic_ddd_app``.
 
-That import takes longer than the code of most pages. A fork is otherwise like ``tests.docs.page``:
-it has its own working directory, shares no state with other pages, and exits normally.
+That import takes longer than the code of most pages. A fork is otherwise like
+``tests.support.page``: it has its own working directory, shares no state with other pages, and
+exits normally.
 """
 
 import gc
@@ -14,7 +15,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.docs.page import run
+from tests.support.page import run
 
 PRELOADED = "pragmatic_ddd_app"
 _TIMEOUT_SECONDS = 100

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.docs.forked_pages import PRELOADED, run_in_fork
-from tests.docs.page import UNEXPECTED_WARNING, program, python_blocks
 from tests.support import servers
+from tests.support.page import UNEXPECTED_WARNING, program, python_blocks
 from tests.support.script import child_environment
 
 _ROOT = Path(__file__).parent.parent.parent
@@ -145,7 +145,7 @@ def _environment(log_folder: Path) -> dict[str, str]:
 def _run_in_new_process(page: Path, services: list[str], folder: Path) -> tuple[int, str]:
     python = servers.grpc_python() if "rocketmq-grpc" in services else sys.executable
     done = subprocess.run(
-        [python, *_WARNINGS, "-m", "tests.docs.page", str(page), *services],
+        [python, *_WARNINGS, "-m", "tests.support.page", str(page), *services],
         cwd=folder,
         env=_environment(folder),
         capture_output=True,

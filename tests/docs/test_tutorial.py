@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.page import python_blocks
 from tests.support import servers
+from tests.support.page import python_blocks
 from tests.support.script import run_program
 
 _TUTORIAL = Path(__file__).parents[2] / "docs/tutorial"

@@ -17,9 +17,9 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.primitives.outbox_indexes import EVERY_ROW
-from tests.docs.page import python_blocks
 from tests.support import servers
 from tests.support.databases import own_database
+from tests.support.page import python_blocks
 from tests.support.script import ROOT, child_environment, run_program
 from tests.support.waiting import eventually
 

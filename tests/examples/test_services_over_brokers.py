@@ -17,8 +17,8 @@ import sqlalchemy as sa
 
 from examples.checkout.composition_root import ROUTERS
 from examples.checkout.database import metadata
-from tests.acceptance.brokers.catalogue import broker
 from tests.support import script, servers
+from tests.support.brokers.catalogue import broker
 from tests.support.databases import start_in_wal_mode
 
 TIMEOUT_SECONDS = 90

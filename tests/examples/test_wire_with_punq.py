@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.page import program
 from tests.support import servers
 from tests.support.databases import own_database
+from tests.support.page import program
 from tests.support.script import ROOT, child_environment, run_program
 
 _EXAMPLE = ROOT / "examples" / "wire_with_punq.py"

@@ -1,4 +1,4 @@
-"""Runs the code on a documentation page: `python -m tests.docs.page PAGE [SERVICE ...]`.
+"""Runs the code on a documentation page: `python -m tests.support.page PAGE [SERVICE ...]`.
 
 The Python blocks of a page form one program. A `text` block directly after a Python block is its
 expected output, in which `...` matches anything. A block after `<!-- needs: rocketmq -->` runs only

@@ -97,7 +97,7 @@ VARIANTS = {
     # psycopg prepares statements in the same way in both modes. CI has the synchronous one.
     "adapters/cli/test_pgbouncer.py": [r"test_commands_can_be_repeated_\w+\[\+psycopg_async"],
     # The logic is in Python, not in SQL. CI has it on SQLite and PostgreSQL.
-    r"adapters/sqlalchemy/(session/test_tracking\w*|store/test_event_evolution).py": [
+    r"adapters/sqlalchemy/(session/tracking/test_tracking\w*|store/test_event_evolution).py": [
         r"\w+\[mariadb",
     ],
     "adapters/sqlalchemy/test_(segment_allocator_processes|unit_of_work_registering).py": [

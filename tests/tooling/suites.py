@@ -42,7 +42,10 @@ _SUITES = {
     "kafka": (_WAITING, ["tests/adapters/kafka"]),
     "other": (_WAITING, ["tests"]),
     "app": (_WAITING, ["tests/adapters/app"]),
-    "durable": (_WAITING, [f"{_SQLALCHEMY}/{name}" for name in ("deliveries", "timers", "sagas")]),
+    "durable": (
+        _WAITING,
+        [f"{_SQLALCHEMY}/{name}" for name in ("deliveries", "backends", "timers", "sagas")],
+    ),
     # One suite, because these use fixed topic and queue names.
     "docs_examples": (_BUSY, ["tests/docs", "tests/examples"]),
     "operations": (_WAITING, [f"{_SQLALCHEMY}/operations", f"{_SQLALCHEMY}/read_models"]),

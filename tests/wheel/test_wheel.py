@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.docs.page import python_blocks
 from tests.support import servers
+from tests.support.page import python_blocks
 
 _ROOT = Path(__file__).parent.parent.parent
 _ADAPTERS = sorted(path.parent.name for path in _ROOT.glob("adapters/*/__init__.py"))

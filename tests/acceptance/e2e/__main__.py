@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from tests.acceptance.brokers.catalogue import NAMES, broker
 from tests.acceptance.e2e.run import Figures, run_part
 from tests.services.catalogue import services
+from tests.support.brokers.catalogue import NAMES, broker
 
 _REPORT = Path("build/e2e.json")
 _DATABASES = ("postgresql", "mariadb", "sqlite")

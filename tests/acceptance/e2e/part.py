@@ -7,7 +7,7 @@ from typing import Self
 
 import attrs
 
-from tests.acceptance.brokers.topics import group_of
+from tests.support.brokers.topics import group_of
 
 _VARIABLE = "PRAGMATIC_DDD_E2E_PART"
 
@@ -22,7 +22,7 @@ class Part:
 
     Attributes:
         database_url: Where orders and outbox are.
-        broker: What the events go over, by its name in ``tests/acceptance/brokers``.
+        broker: What the events go over, by its name in ``tests/support/brokers``.
         name: Unique; makes the names of tables, topic and consumer group.
         folder: Where the processes leave what they counted.
         transactions: How many there are to commit; five events in two of them.

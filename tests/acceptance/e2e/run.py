@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tests.acceptance.brokers.broker import Broker
-from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.part import TRANSACTIONS, Part
 from tests.acceptance.e2e.wiring import Wiring
 from tests.acceptance.tally import arrivals, tally
 from tests.services.catalogue import service
 from tests.support import servers
+from tests.support.brokers.broker import Broker
+from tests.support.brokers.catalogue import broker
 
 Figures = dict[str, int]
 

@@ -20,10 +20,10 @@ from pragmatic_ddd_sqlalchemy import (
     create_sqlite_engine,
     outbox_table,
 )
-from tests.acceptance.brokers.broker import Lane
-from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.model import OrderChanged, Probe, order_table
 from tests.acceptance.e2e.part import Part
+from tests.support.brokers.broker import Lane
+from tests.support.brokers.catalogue import broker
 
 CONFIG = OutboxRelayConfig(
     poll_interval=dt.timedelta(seconds=1),

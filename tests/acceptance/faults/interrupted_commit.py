@@ -23,8 +23,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 from tests.acceptance.faults.stage import DATABASES
-from tests.adapters.sqlalchemy.models import Order, OrderPaid, order_table
-from tests.adapters.sqlalchemy.shop import shop_on, sqlite_shop
+from tests.support.sqlalchemy.models import Order, OrderPaid, order_table
+from tests.support.sqlalchemy.shop import shop_on, sqlite_shop
 
 _TRACED = ("pragmatic_ddd", "sqlalchemy")
 _QUICK_STEP = 23

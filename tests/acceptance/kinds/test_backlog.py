@@ -11,8 +11,8 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, rejects
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support.databases import OutboxDatabase
+from tests.support.sqlalchemy.statements import statements_of
 
 _TWO_HOURS = dt.timedelta(hours=2)
 

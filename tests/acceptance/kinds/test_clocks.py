@@ -15,7 +15,7 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, takes
 from pragmatic_ddd.testing.messages import a_message
 from tests.acceptance.kinds.virtual_time import VirtualTime
 from tests.support.databases import OutboxDatabase
-from tests.unit.application.outbox.builders import seconds
+from tests.support.outbox_builders import seconds
 
 _WALL_CLOCKS = {"now", "utcnow", "today", "time_ns", "localtime", "gmtime"}
 _NOT_THE_OUTBOX = {

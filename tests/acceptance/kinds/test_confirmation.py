@@ -21,7 +21,7 @@ from pragmatic_ddd_local import (
 )
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.support.databases import OutboxDatabase
-from tests.unit.application.outbox.builders import push, seconds
+from tests.support.outbox_builders import push, seconds
 
 _logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, Step, fails, rejects
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from tests.acceptance.kinds.virtual_time import VirtualTime
 from tests.support.databases import OutboxDatabase
-from tests.unit.application.outbox.builders import seconds
+from tests.support.outbox_builders import seconds
 
 _V = [f"v{number}" for number in range(1, 6)]
 _W = [f"w{number}" for number in range(1, 6)]

@@ -27,7 +27,7 @@ from pragmatic_ddd.testing.messages import a_message, delivered
 from pragmatic_ddd_local import CountingMetrics
 from tests.acceptance.kinds.virtual_time import VirtualTime
 from tests.support.databases import OutboxDatabase
-from tests.unit.application.outbox.builders import DEADLINE, eventually, push, seconds
+from tests.support.outbox_builders import DEADLINE, eventually, push, seconds
 
 CONFIG = OutboxRelayConfig(lease=seconds(60), grace=seconds(60), batch_size=50)
 A_SECOND = seconds(1)

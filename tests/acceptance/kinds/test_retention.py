@@ -17,9 +17,9 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, takes
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from tests.acceptance.kinds.virtual_time import StoreInVirtualTime, VirtualTime
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support.databases import OutboxDatabase, outbox_database, postgresql_engine
-from tests.unit.application.outbox.builders import seconds
+from tests.support.outbox_builders import seconds
+from tests.support.sqlalchemy.statements import statements_of
 
 _ENDED = 2000  # 200,000 take minutes to store, and are deleted in the same steps
 _BATCH = 200

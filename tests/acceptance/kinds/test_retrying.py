@@ -18,7 +18,7 @@ from pragmatic_ddd.testing.faults import (
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from tests.acceptance.kinds.virtual_time import VirtualTime
 from tests.support.databases import OutboxDatabase
-from tests.unit.application.outbox.builders import seconds
+from tests.support.outbox_builders import seconds
 
 _STEP = seconds(60)  # at most one probe in it: they are 30 s apart by then
 _OUTAGE = dt.timedelta(hours=3)

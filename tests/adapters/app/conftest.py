@@ -1,6 +1,6 @@
 """Fixtures for all tests of ``pragmatic_ddd_app``."""
 
-from tests.adapters.sqlalchemy.durable.fixtures import (
+from tests.support.durable.fixtures import (
     app,
     database,
     database_named,

@@ -8,7 +8,8 @@ from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublishe
 from pragmatic_ddd_app import enqueue
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from tests.adapters.app.test_jobs import Write, commit, writing_router
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.costs.proxy import CountingProxy, MysqlParser, PostgresqlParser
+from tests.support.durable.service import (
     PATIENCE,
     Step,
     an_app,
@@ -17,9 +18,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_servers,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.workflow import Parcel
-from tests.adapters.sqlalchemy.statements import statements_of
-from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser, PostgresqlParser
+from tests.support.durable.workflow import Parcel
+from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
 
 # For an event and for a job. At REPEATABLE READ, MySQL's default, an event needs a separate claim.

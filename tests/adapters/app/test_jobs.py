@@ -15,7 +15,7 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_app import Job, MessageContext, Retry, Router, cancel_job, enqueue, record_event
 from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_pytest import OutboxTester
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     PATIENCE,

@@ -16,7 +16,7 @@ from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd_app import Application, Job, Router, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Echo,
@@ -25,7 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     publish,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import request_for
+from tests.support.durable.store_steps import request_for
 from tests.support.waiting import eventually
 
 

@@ -10,8 +10,8 @@ from sqlalchemy.dialects import mysql
 
 from pragmatic_ddd import AggregateRoot, DomainEvent, IUnitOfWork, Saga, starts_with
 from pragmatic_ddd_app import Application, Job, MessageContext, Router, Versioned, enqueue
-from tests.adapters.sqlalchemy.durable.service import PATIENCE, rows
 from tests.support.databases import EVERY_DATABASE, mariadb_engine, own_database
+from tests.support.durable.service import PATIENCE, rows
 from tests.support.names import LOOKALIKES
 from tests.support.waiting import wait_for
 

@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd_app import AggregateRoot, Versioned, record_event
-from tests.adapters.sqlalchemy.durable.service import PATIENCE, Echo, Note, Step, an_app, rows
+from tests.support.durable.service import PATIENCE, Echo, Note, Step, an_app, rows
 
 _STORED = "SELECT aggregate_type, aggregate_id, aggregate_version FROM outbox_message ORDER BY id"
 

@@ -11,7 +11,7 @@ from pragmatic_ddd.domain.events import MAX_ID_LENGTH
 from pragmatic_ddd_app import Router, cancel_job, enqueue
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.app.test_jobs import Write, commit, writing_router
-from tests.adapters.sqlalchemy.durable.service import HOUR, an_app, on_every_database
+from tests.support.durable.service import HOUR, an_app, on_every_database
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from pragmatic_ddd.errors import DomainError
 from pragmatic_ddd_app import Router, cancel_job, enqueue, record_event
 from tests.adapters.app.test_jobs import Write, writing_router
 from tests.adapters.app.test_record_event import Base, Person, Ticket, step
-from tests.adapters.sqlalchemy.durable.service import HOUR, an_app, rows
+from tests.support.durable.service import HOUR, an_app, rows
 from tests.support.script import run_program
 
 _PROGRAMS = "tests.adapters.app.programs.unstored_events"

@@ -8,8 +8,8 @@ import shutil
 import pytest
 
 from tests.adapters.cdc.outbox import SERVERS, an_outbox, database_server
-from tests.adapters.kafka.shop import unique
 from tests.services.disposable import disposable
+from tests.support.shops.kafka import unique
 
 
 @pytest.fixture(scope="package")

@@ -18,8 +18,8 @@ from pragmatic_ddd_cdc import CdcConfig, CdcConnector, CdcError
 from pragmatic_ddd_kafka.messages import ReceivedRecord
 from pragmatic_ddd_kafka.topic_setup import create_topics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
-from tests.adapters.kafka.shop import a_config, eventually
 from tests.services.disposable import disposable
+from tests.support.shops.kafka import a_config, eventually
 
 PAID, SHIPPED = "shop.order.paid", "shop.order.shipped"
 PARTITIONS = 5

@@ -13,9 +13,9 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests.adapters.cdc.outbox import a_message
 from tests.adapters.cli.test_commands import cli
-from tests.adapters.kafka.shop import eventually
 from tests.support import servers
 from tests.support.databases import own_database
+from tests.support.shops.kafka import eventually
 
 __all__ = ["cli"]
 

@@ -28,8 +28,8 @@ from tests.adapters.cdc.outbox import (
     an_outbox,
     database_server,
 )
-from tests.adapters.kafka.shop import Topics, a_config, as_user, eventually
 from tests.support import servers
+from tests.support.shops.kafka import Topics, a_config, as_user, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.service("kafka"), pytest.mark.timeout(600)]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"])

@@ -25,11 +25,11 @@ from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from tests.adapters.cdc.outbox import PAID, SHIPPED, a_message
-from tests.adapters.kafka.shop import Topics, a_config, as_user, eventually, unique
-from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.support import servers
 from tests.support.databases import EVERY_DATABASE, OutboxDatabase, outbox_database
 from tests.support.script import needs_fork, run_program
+from tests.support.shops.kafka import Topics, a_config, as_user, eventually, unique
+from tests.support.sqlalchemy.outboxes import engine_of
 from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("kafka")

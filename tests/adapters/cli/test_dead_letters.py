@@ -12,7 +12,7 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 from tests.adapters.cli.test_commands import cli
 from tests.adapters.redis.conftest import client, group, topic
-from tests.adapters.redis.shop import server_address
+from tests.support.shops.redis import server_address
 from tests.support.waiting import eventually
 
 __all__ = ["cli", "client", "group", "topic"]

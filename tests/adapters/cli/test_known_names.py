@@ -4,9 +4,6 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_cli import known_names
-from tests.adapters.sqlalchemy.durable.service import Echo, Step, on_every_database
-from tests.adapters.sqlalchemy.durable.store_steps import events
-from tests.adapters.sqlalchemy.durable.workflow import Parcel
 from tests.adapters.sqlalchemy.operations.conftest import (
     cli,
     database,
@@ -15,6 +12,9 @@ from tests.adapters.sqlalchemy.operations.conftest import (
     shop,
 )
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail, send
+from tests.support.durable.service import Echo, Step, on_every_database
+from tests.support.durable.store_steps import events
+from tests.support.durable.workflow import Parcel
 
 __all__ = ["cli", "database", "database_named", "new_engine", "shop"]
 

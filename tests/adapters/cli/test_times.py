@@ -11,8 +11,8 @@ import sqlalchemy as sa
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_cli.options import parse_time
 from tests.adapters.cli.test_commands import cli, module, pass_time, store
-from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail, send
+from tests.support.console_visitor import text_of, visitor_of
 
 __all__ = ["cli", "module", "store"]
 

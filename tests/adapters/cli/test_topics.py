@@ -12,7 +12,6 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
 from tests.adapters.cli.test_commands import cli
-from tests.adapters.kafka.shop import eventually, unique
 from tests.adapters.rocketmq.earlier_events import queues as queues_in
 from tests.adapters.rocketmq.earlier_events import wait_until_stored
 from tests.services import remoting
@@ -21,6 +20,7 @@ from tests.services.port import Port
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_cluster import disposable_cluster
 from tests.support import servers
+from tests.support.shops.kafka import eventually, unique
 
 __all__ = ["cli"]
 

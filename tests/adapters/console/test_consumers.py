@@ -8,9 +8,9 @@ import sqlalchemy as sa
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_console import dead_letters, workers
 from tests.adapters.cli.test_dead_letters import Paid, shop
-from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.redis.conftest import client, group, topic
-from tests.adapters.redis.shop import server_address
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.shops.redis import server_address
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 

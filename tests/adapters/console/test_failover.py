@@ -4,9 +4,9 @@ import pytest
 
 from pragmatic_ddd_console import workers
 from tests.acceptance.faults.silent_database import behind_a_gate
-from tests.adapters.console.visitor import visitor_of
+from tests.support.console_visitor import visitor_of
 from tests.support.databases import outbox_database, postgresql_engine
-from tests.unit.application.outbox.builders import eventually
+from tests.support.outbox_builders import eventually
 
 pytestmark = pytest.mark.service("postgresql")
 

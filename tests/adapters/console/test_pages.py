@@ -20,9 +20,9 @@ from pragmatic_ddd_console.rendering import Visit
 from pragmatic_ddd_console.text import encoded_id
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
-from tests.adapters.console.visitor import Visitor, dead_letter, statuses, text_of, visitor_of
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import send
 from tests.support import servers
+from tests.support.console_visitor import Visitor, dead_letter, statuses, text_of, visitor_of
 from tests.support.tcp_gate import TcpGate
 
 OUTBOX = "/dead-letters/outbox"

@@ -10,7 +10,7 @@ from starlette.responses import PlainTextResponse
 from pragmatic_ddd_console import Console
 from pragmatic_ddd_console.server import TokenAuth
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
-from tests.adapters.console.visitor import dead_letter, form_of, statuses, visitor_of
+from tests.support.console_visitor import dead_letter, form_of, statuses, visitor_of
 
 CONFIRM = "/dead-letters/outbox/confirm"
 

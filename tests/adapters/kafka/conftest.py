@@ -7,10 +7,10 @@ import pytest
 
 from pragmatic_ddd_kafka import KafkaEventManager
 from tests.adapters.kafka.gated_broker import GatedBroker, gated_broker
-from tests.adapters.kafka.shop import Topics, an_event_manager, unique
 from tests.adapters.kafka.stage import Stage
 from tests.services.service import Service
 from tests.support import servers
+from tests.support.shops.kafka import Topics, an_event_manager, unique
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from typing import Any
 import attrs
 
 from pragmatic_ddd_kafka import KafkaEventManager
-from tests.adapters.kafka.shop import (
+from tests.support.shops.kafka import (
     OrderPaid,
     Topics,
     a_stored_event,

@@ -9,8 +9,8 @@ from pragmatic_ddd.ports import ITopicResolver
 from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract
 from pragmatic_ddd_kafka import KafkaEventManager
 from pragmatic_ddd_orjson import OrjsonEventSerializer
-from tests.adapters.kafka.shop import Topics, a_config, unique
 from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
+from tests.support.shops.kafka import Topics, a_config, unique
 
 
 @pytest.mark.service("kafka")

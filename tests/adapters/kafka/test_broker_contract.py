@@ -22,7 +22,8 @@ from pragmatic_ddd.testing.broker import (
 from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_kafka import KafkaEventManager
 from tests.adapters.kafka.gated_broker import GatedBroker
-from tests.adapters.kafka.shop import (
+from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
+from tests.support.shops.kafka import (
     Topics,
     a_config,
     a_producer,
@@ -32,7 +33,6 @@ from tests.adapters.kafka.shop import (
     topics_of,
     unique,
 )
-from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
 
 ATTEMPTS = 3
 DELAY = dt.timedelta(seconds=1)

@@ -11,7 +11,7 @@ from pragmatic_ddd_kafka.client import (
     producer_properties,
 )
 from pragmatic_ddd_kafka.config import extra_settings
-from tests.adapters.kafka.shop import a_config
+from tests.support.shops.kafka import a_config
 
 
 def test_producer_is_idempotent_and_waits_for_all_replicas() -> None:

@@ -10,7 +10,7 @@ import pytest
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka import KafkaEventManager
 from pragmatic_ddd_kafka.client import oauth_properties
-from tests.adapters.kafka.shop import (
+from tests.support.shops.kafka import (
     OrderPaid,
     ShopSerializer,
     Topics,

@@ -5,7 +5,7 @@ import pytest
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka import KafkaConfig
-from tests.adapters.kafka.shop import an_event_manager, eventually
+from tests.support.shops.kafka import an_event_manager, eventually
 
 LINES = (
     "sasl.oauthbearer.extensions=logicalCluster=a,identityPoolId=b",

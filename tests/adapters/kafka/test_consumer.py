@@ -10,7 +10,8 @@ from confluent_kafka import Consumer, TopicPartition
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.subscribers import Delivery
 from pragmatic_ddd_kafka import KafkaEventManager
-from tests.adapters.kafka.shop import (
+from tests.adapters.kafka.stage import Stage
+from tests.support.shops.kafka import (
     OrderPaid,
     an_event_manager,
     eventually,
@@ -18,7 +19,6 @@ from tests.adapters.kafka.shop import (
     unique,
     values,
 )
-from tests.adapters.kafka.stage import Stage
 
 pytestmark = pytest.mark.service("kafka")
 

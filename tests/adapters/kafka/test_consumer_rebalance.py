@@ -9,8 +9,8 @@ from collections import deque
 
 import pytest
 
-from tests.adapters.kafka.shop import OrderPaid, eventually
 from tests.adapters.kafka.stage import Stage
+from tests.support.shops.kafka import OrderPaid, eventually
 
 pytestmark = pytest.mark.service("kafka")
 

@@ -13,8 +13,8 @@ from pragmatic_ddd.application.consumer.lanes import Lanes
 from pragmatic_ddd_kafka.client import consumer_properties
 from pragmatic_ddd_kafka.consumer import KafkaSource, Raw
 from pragmatic_ddd_kafka.dead_letter_writer import DeadLetterWriter
-from tests.adapters.kafka.shop import PATIENCE_SECONDS, a_config, a_producer
 from tests.adapters.kafka.stage import Stage
+from tests.support.shops.kafka import PATIENCE_SECONDS, a_config, a_producer
 
 pytestmark = pytest.mark.service("kafka")
 

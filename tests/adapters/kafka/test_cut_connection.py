@@ -10,7 +10,7 @@ import pytest
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_kafka import KafkaEventManager
 from tests.adapters.kafka.gated_broker import GatedBroker
-from tests.adapters.kafka.shop import (
+from tests.support.shops.kafka import (
     OrderPaid,
     Topics,
     a_stored_event,

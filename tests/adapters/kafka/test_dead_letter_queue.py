@@ -9,7 +9,11 @@ from confluent_kafka.admin import AclOperation
 
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_kafka import KafkaDeadLetterQueue
-from tests.adapters.kafka.shop import (
+from tests.adapters.kafka.test_broker_contract import KafkaUnderTest
+from tests.adapters.kafka.test_permissions import allow_topic
+from tests.broker_suites.dead_letter_queues import DeadLetterQueueTests, ids_of, no_progress
+from tests.support import servers
+from tests.support.shops.kafka import (
     OrderPaid,
     a_config,
     an_event_manager,
@@ -18,10 +22,6 @@ from tests.adapters.kafka.shop import (
     headers,
     unique,
 )
-from tests.adapters.kafka.test_broker_contract import KafkaUnderTest
-from tests.adapters.kafka.test_permissions import allow_topic
-from tests.broker_suites.dead_letter_queues import DeadLetterQueueTests, ids_of, no_progress
-from tests.support import servers
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(180)]
 

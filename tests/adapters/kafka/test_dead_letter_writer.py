@@ -6,7 +6,7 @@ import random
 import pytest
 from confluent_kafka import Producer
 
-from tests.adapters.kafka.shop import eventually, unique
+from tests.support.shops.kafka import eventually, unique
 
 pytestmark = pytest.mark.service("kafka")
 

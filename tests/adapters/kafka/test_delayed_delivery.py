@@ -10,7 +10,7 @@ from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
 from pragmatic_ddd_kafka.errors import RejectedTopicError
 from pragmatic_ddd_kafka.messages import ReceivedRecord
-from tests.adapters.kafka.shop import a_producer, a_stored_event, unique
+from tests.support.shops.kafka import a_producer, a_stored_event, unique
 
 DELAY = dt.timedelta(seconds=30)
 

@@ -5,9 +5,9 @@ import subprocess
 
 import pytest
 
-from tests.adapters.kafka.shop import an_event_manager, as_user, unique
 from tests.services.port import Port
 from tests.support import servers
+from tests.support.shops.kafka import an_event_manager, as_user, unique
 
 pytestmark = pytest.mark.service("kafka")
 

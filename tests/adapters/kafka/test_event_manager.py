@@ -13,7 +13,8 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import IPipelinedEventPublisher, Receipt
 from pragmatic_ddd_kafka import KafkaEventManager, KafkaStartError
-from tests.adapters.kafka.shop import (
+from tests.support.script import needs_fork, run_program
+from tests.support.shops.kafka import (
     OrderPaid,
     Topics,
     a_stored_event,
@@ -21,7 +22,6 @@ from tests.adapters.kafka.shop import (
     topics_of,
     unique,
 )
-from tests.support.script import needs_fork, run_program
 
 _PROGRAMS = "tests.adapters.kafka.programs.event_manager"
 

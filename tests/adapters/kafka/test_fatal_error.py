@@ -7,7 +7,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from pragmatic_ddd_kafka.client import producer_properties
 from pragmatic_ddd_kafka.producer import ProducerConnection
-from tests.adapters.kafka.shop import a_config, eventually, unique
+from tests.support.shops.kafka import a_config, eventually, unique
 
 NOBODY = "127.0.0.1:1"
 

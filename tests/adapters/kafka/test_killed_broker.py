@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from tests.adapters.kafka.shop import (
+from tests.services.service import Service
+from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.shops.kafka import (
     OrderPaid,
     Topics,
     a_stored_event,
@@ -17,8 +19,6 @@ from tests.adapters.kafka.shop import (
     headers,
     unique,
 )
-from tests.services.service import Service
-from tests.support.databases import outbox_database, sqlite_engine
 
 pytestmark = pytest.mark.service("kafka")
 

@@ -13,10 +13,10 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing fro
 
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.consumer import ConsumerLag
-from tests.adapters.kafka.shop import an_event_manager, as_user, eventually, unique
 from tests.adapters.kafka.stage import Stage
 from tests.adapters.kafka.test_permissions import allow, allow_topic
 from tests.support import servers
+from tests.support.shops.kafka import an_event_manager, as_user, eventually, unique
 
 pytestmark = pytest.mark.service("kafka")
 

@@ -15,7 +15,7 @@ from pragmatic_ddd_kafka.messages import (
     outgoing,
     received,
 )
-from tests.adapters.kafka.shop import a_stored_event
+from tests.support.shops.kafka import a_stored_event
 
 
 def as_received(sent: OutgoingRecord) -> ReceivedRecord:

@@ -15,15 +15,15 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # exported wi
 
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd_kafka import KafkaEventManager, KafkaStartError
-from tests.adapters.kafka.shop import (
+from tests.adapters.kafka.stage import Stage
+from tests.support import servers
+from tests.support.shops.kafka import (
     OrderPaid,
     a_stored_event,
     an_event_manager,
     as_user,
     eventually,
 )
-from tests.adapters.kafka.stage import Stage
-from tests.support import servers
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(120)]
 

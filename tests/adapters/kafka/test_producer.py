@@ -17,7 +17,8 @@ from pragmatic_ddd_kafka.errors import (
 )
 from pragmatic_ddd_kafka.messages import OutgoingRecord, RecordLocation
 from pragmatic_ddd_kafka.producer import KafkaProducer, longest_send
-from tests.adapters.kafka.shop import (
+from tests.support import servers
+from tests.support.shops.kafka import (
     Topics,
     a_producer,
     a_record,
@@ -27,7 +28,6 @@ from tests.adapters.kafka.shop import (
     unique,
     values,
 )
-from tests.support import servers
 
 pytestmark = pytest.mark.service("kafka")
 

@@ -7,8 +7,8 @@ from confluent_kafka.admin import AdminClient
 
 from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd_kafka.topic_setup import create_single_partition_topics
-from tests.adapters.kafka.shop import a_config, an_event_manager, unique
 from tests.services.disposable import disposable
+from tests.support.shops.kafka import a_config, an_event_manager, unique
 from tests.support.waiting import holds
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(600)]

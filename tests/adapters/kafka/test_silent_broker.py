@@ -14,7 +14,9 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
 from pragmatic_ddd.ports import OutboxMessage, OutboxStatus, Receipt
 from pragmatic_ddd_kafka import KafkaEventManager
-from tests.adapters.kafka.shop import (
+from tests.services.service import Service
+from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.shops.kafka import (
     OrderPaid,
     Topics,
     a_stored_event,
@@ -23,8 +25,6 @@ from tests.adapters.kafka.shop import (
     headers,
     unique,
 )
-from tests.services.service import Service
-from tests.support.databases import outbox_database, sqlite_engine
 
 pytestmark = pytest.mark.service("kafka")
 

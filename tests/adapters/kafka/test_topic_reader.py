@@ -9,8 +9,8 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from pragmatic_ddd_kafka.topic_reader import open_reader
-from tests.adapters.kafka.shop import a_config, unique
 from tests.support import servers
+from tests.support.shops.kafka import a_config, unique
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("kafka")

@@ -54,7 +54,7 @@ def broker(request):
     if request.param is None:
         yield {}
     elif request.param == "kafka":
-        from tests.adapters.kafka.shop import Topics
+        from tests.support.shops.kafka import Topics
 
         Topics(servers.kafka_bootstrap()).create(name, f"{name}-dead-letter", partitions=1)
         yield arguments | {"broker": f"kafka://{servers.kafka_bootstrap()}"}

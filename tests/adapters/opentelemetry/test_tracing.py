@@ -20,9 +20,9 @@ from pragmatic_ddd.ports import Receipt
 from pragmatic_ddd_local import InMemoryEventManager, ThreadPoolEventManager
 from pragmatic_ddd_opentelemetry import Tracing
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.acceptance.brokers import catalogue
 from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, plain_app
 from tests.support import servers
+from tests.support.brokers import catalogue
 from tests.support.databases import start_in_wal_mode
 from tests.support.waiting import eventually
 

@@ -35,13 +35,13 @@ def patch_late_and_serve():
 
 def _local(manager):
     import pragmatic_ddd_local
-    from tests.adapters.rabbitmq.shop import OrderPaid, a_serializer
+    from tests.support.shops.rabbitmq import OrderPaid, a_serializer
 
     return getattr(pragmatic_ddd_local, manager)(serializer=a_serializer()), OrderPaid
 
 
 def _on_broker(broker, topic, group):
-    shop = importlib.import_module(f"tests.adapters.{broker}.shop")
+    shop = importlib.import_module(f"tests.support.shops.{broker}")
     return shop.an_event_manager(topic, consumer_group=group), shop.OrderPaid
 
 

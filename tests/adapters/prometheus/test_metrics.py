@@ -16,11 +16,11 @@ from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, 
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import outbox_message
 from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, plain_app
-from tests.benchmarks.publisher import NoPublisher
+from tests.support.costs.publisher import NoPublisher
 from tests.support.databases import EVERY_DATABASE, OutboxDatabase
+from tests.support.outbox_builders import a_claim
 from tests.support.script import needs_fork, run_program
 from tests.support.waiting import eventually
-from tests.unit.application.outbox.builders import a_claim
 
 _PROGRAMS = "tests.adapters.prometheus.programs.metrics"
 

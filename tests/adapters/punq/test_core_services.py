@@ -31,7 +31,7 @@ from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager, InMemoryOutboxStore
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_punq import register_core_services
-from tests.unit.application.outbox.builders import DEADLINE, push
+from tests.support.outbox_builders import DEADLINE, push
 
 CORE_SERVICES = [
     IClock,

@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Application, RetryLater
 from pragmatic_ddd_sqlalchemy.durable.tables import read_model_table
-from tests.adapters.sqlalchemy.durable.service import Echo, Step, publish, record
 from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.durable.service import Echo, Step, publish, record
 
 METADATA = sa.MetaData()
 LINES = sa.Table(

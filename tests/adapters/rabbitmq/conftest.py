@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager
-from tests.adapters.rabbitmq.shop import an_event_manager
 from tests.adapters.rabbitmq.space import Space, a_space
+from tests.support.shops.rabbitmq import an_event_manager
 
 
 @pytest.fixture

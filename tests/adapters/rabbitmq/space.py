@@ -6,8 +6,8 @@ from contextlib import contextmanager
 import attrs
 
 from tests.adapters.rabbitmq.any_client import AnyClient
-from tests.adapters.rabbitmq.shop import unique
 from tests.support import servers
+from tests.support.shops.rabbitmq import unique
 
 _MOST_QUEUES = 5
 _DELAYS = (300, 1000)

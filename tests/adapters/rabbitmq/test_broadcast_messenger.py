@@ -10,9 +10,9 @@ from pragmatic_ddd.ports import ITopicResolver
 from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract, an_envelope
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager
-from tests.adapters.rabbitmq.shop import a_config, unique
 from tests.adapters.rabbitmq.space import Space
 from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
+from tests.support.shops.rabbitmq import a_config, unique
 
 
 @pytest.mark.service("rabbitmq")

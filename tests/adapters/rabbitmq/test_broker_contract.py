@@ -25,10 +25,10 @@ from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager
 from pragmatic_ddd_rabbitmq.messages import text_of
 from tests.adapters.rabbitmq.any_client import Found
-from tests.adapters.rabbitmq.shop import a_config
 from tests.adapters.rabbitmq.space import Space, a_space
 from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
 from tests.support import servers
+from tests.support.shops.rabbitmq import a_config
 from tests.support.tcp_gate import TcpGate
 
 _LARGEST_BODY_BYTES = 300_000

@@ -20,13 +20,6 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode
-from tests.adapters.rabbitmq.shop import (
-    OrderPaid,
-    a_stored_event,
-    an_event_manager,
-    an_order_paid,
-    stored,
-)
 from tests.adapters.rabbitmq.space import Space, a_space
 from tests.adapters.rabbitmq.test_redeliveries import (
     a_consumer,
@@ -36,6 +29,13 @@ from tests.adapters.rabbitmq.test_redeliveries import (
 )
 from tests.services.disposable import disposable
 from tests.services.service import Service
+from tests.support.shops.rabbitmq import (
+    OrderPaid,
+    a_stored_event,
+    an_event_manager,
+    an_order_paid,
+    stored,
+)
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.service("rabbitmq"), pytest.mark.timeout(300)]

@@ -8,7 +8,7 @@ import pytest
 
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
 from pragmatic_ddd_rabbitmq.topology import exists
-from tests.adapters.rabbitmq.shop import a_config, unique
+from tests.support.shops.rabbitmq import a_config, unique
 
 pytestmark = pytest.mark.service("rabbitmq")
 

@@ -7,7 +7,7 @@ import pytest
 from pragmatic_ddd_rabbitmq import confirms as confirms_module
 from pragmatic_ddd_rabbitmq.confirms import Call, Confirmation, Confirms, Publication
 from pragmatic_ddd_rabbitmq.errors import NotConfirmedError, UndeliverableError
-from tests.adapters.rabbitmq.shop import a_message
+from tests.support.shops.rabbitmq import a_message
 
 
 def _sent(confirms: Confirms, count: int, *, call: Call | None = None) -> list[Publication]:

@@ -14,7 +14,9 @@ import pytest
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_rabbitmq import RabbitMqConfig, RabbitMqEventManager
 from pragmatic_ddd_rabbitmq.messages import outgoing
-from tests.adapters.rabbitmq.shop import (
+from tests.adapters.rabbitmq.space import Space
+from tests.support import servers
+from tests.support.shops.rabbitmq import (
     OrderPaid,
     OrderPlaced,
     a_stored_event,
@@ -22,8 +24,6 @@ from tests.adapters.rabbitmq.shop import (
     an_order_paid,
     stored,
 )
-from tests.adapters.rabbitmq.space import Space
-from tests.support import servers
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 

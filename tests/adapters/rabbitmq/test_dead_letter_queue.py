@@ -8,7 +8,6 @@ import pytest
 
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_rabbitmq import RabbitMqDeadLetterQueue, dead_letter_queue
-from tests.adapters.rabbitmq.shop import OrderPaid, a_config, an_event_manager, an_order_paid
 from tests.adapters.rabbitmq.test_broker_contract import _rabbitmq
 from tests.broker_suites.dead_letter_queues import (
     DeadLetterQueueTests,
@@ -16,6 +15,7 @@ from tests.broker_suites.dead_letter_queues import (
     no_progress,
     wait_for_letters,
 )
+from tests.support.shops.rabbitmq import OrderPaid, a_config, an_event_manager, an_order_paid
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")

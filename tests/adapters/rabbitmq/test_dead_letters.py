@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager
+from tests.support.shops.rabbitmq import OrderPaid, an_event_manager
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")

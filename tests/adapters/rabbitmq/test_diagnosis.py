@@ -7,9 +7,9 @@ import pytest
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd_rabbitmq import TopologyMode
-from tests.adapters.rabbitmq.shop import an_event_manager
 from tests.adapters.rabbitmq.test_dead_letter_queue import a_consumer
 from tests.adapters.rabbitmq.test_redeliveries import fill_queue
+from tests.support.shops.rabbitmq import an_event_manager
 from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("rabbitmq")

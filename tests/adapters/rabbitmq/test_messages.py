@@ -18,7 +18,7 @@ from pragmatic_ddd_rabbitmq.messages import (
     received,
     text_of,
 )
-from tests.adapters.rabbitmq.shop import a_stored_event
+from tests.support.shops.rabbitmq import a_stored_event
 
 
 def came(message: OutgoingMessage, **changes: Any) -> ReceivedMessage:  # noqa: ANN401

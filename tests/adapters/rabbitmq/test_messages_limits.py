@@ -7,7 +7,7 @@ import pytest
 
 from pragmatic_ddd_rabbitmq.errors import RejectedMessageError
 from pragmatic_ddd_rabbitmq.messages import OutgoingMessage, publish_content
-from tests.adapters.rabbitmq.shop import a_message
+from tests.support.shops.rabbitmq import a_message
 
 _FRAME_MAX = 4096
 

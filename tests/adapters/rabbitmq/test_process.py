@@ -4,9 +4,9 @@ import signal
 
 import pytest
 
-from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager
 from tests.adapters.rabbitmq.space import Space
 from tests.support.script import needs_fork, run_program
+from tests.support.shops.rabbitmq import OrderPaid, an_event_manager
 from tests.support.waiting import eventually
 
 _PROGRAMS = "tests.adapters.rabbitmq.programs.process"

@@ -21,15 +21,15 @@ from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode, confirms
 from pragmatic_ddd_rabbitmq.confirms import Call, PublishingLink, SharedLink
 from pragmatic_ddd_rabbitmq.transport import FrameTransport
-from tests.adapters.rabbitmq.shop import (
+from tests.adapters.rabbitmq.space import Space
+from tests.support import servers
+from tests.support.shops.rabbitmq import (
     a_stored_event,
     an_event_manager,
     an_order_paid,
     stored,
     unique,
 )
-from tests.adapters.rabbitmq.space import Space
-from tests.support import servers
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 

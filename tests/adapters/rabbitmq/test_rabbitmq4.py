@@ -9,7 +9,6 @@ import pytest
 
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
-from tests.adapters.rabbitmq.shop import an_event_manager, an_order_paid
 from tests.adapters.rabbitmq.space import a_space
 from tests.adapters.rabbitmq.test_dead_letter_queue import (
     a_queue,
@@ -27,6 +26,7 @@ from tests.adapters.rabbitmq.test_redeliveries import (
 )
 from tests.broker_suites.dead_letter_queues import ids_of, no_progress, wait_for_letters
 from tests.services.disposable import disposable
+from tests.support.shops.rabbitmq import an_event_manager, an_order_paid
 from tests.support.waiting import eventually
 
 pytestmark = [

@@ -7,7 +7,7 @@ from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_rabbitmq import TopologyMode
 from tests.adapters.rabbitmq.application import an_application, record
-from tests.adapters.rabbitmq.shop import (
+from tests.support.shops.rabbitmq import (
     OrderPaid,
     OrderPlaced,
     a_config,

@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from pragmatic_ddd_redis import RedisStreamsEventManager
-from tests.adapters.redis.shop import (
+from tests.support.shops.redis import (
     a_client,
     an_event_manager,
     forget,

@@ -21,9 +21,9 @@ from typing import Any
 
 import redis
 
-from tests.adapters.redis.shop import OrderPaid, a_client, an_event_manager
 from tests.support import waiting
 from tests.support.script import ROOT, child_environment
+from tests.support.shops.redis import OrderPaid, a_client, an_event_manager
 
 _DEADLINE_SECONDS = 60
 _DEADLY = 13  # an event with this total ends the process that handles it, where that is asked for

@@ -10,8 +10,8 @@ from pragmatic_ddd.ports import ITopicResolver
 from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_redis import RedisStreamsEventManager
-from tests.adapters.redis.shop import a_config, forget, unique
 from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
+from tests.support.shops.redis import a_config, forget, unique
 
 
 @pytest.mark.service("redis")

@@ -30,8 +30,8 @@ from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_redis import RedisStreamsEventManager
 from pragmatic_ddd_redis.messages import PREFIX
 from pragmatic_ddd_redis.topology import stream_of
-from tests.adapters.redis.shop import a_config, entries, forget, unique, url_at
 from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
+from tests.support.shops.redis import a_config, entries, forget, unique, url_at
 from tests.support.tcp_gate import TcpGate
 
 _ATTEMPTS = 3

@@ -13,7 +13,7 @@ import redis
 
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError
-from tests.adapters.redis.shop import a_config, connections, url_at
+from tests.support.shops.redis import a_config, connections, url_at
 from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("redis")

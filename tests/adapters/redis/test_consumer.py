@@ -9,9 +9,9 @@ import redis
 
 from pragmatic_ddd_redis import RedisStreamsEventManager
 from tests.adapters.redis.consumer_process import a_consumer, eventually, recorded
-from tests.adapters.redis.shop import OrderPaid, an_event_manager, entries, forget, unique
 from tests.services.process import freeze
 from tests.support.script import needs_proc
+from tests.support.shops.redis import OrderPaid, an_event_manager, entries, forget, unique
 
 pytestmark = pytest.mark.service("redis")
 

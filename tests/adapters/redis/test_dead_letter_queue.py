@@ -6,7 +6,6 @@ import pytest
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.testing.broker.binding import ParcelDesk, parcels
 from pragmatic_ddd_redis import RedisDeadLetterQueue
-from tests.adapters.redis.shop import a_config, entries, url_at
 from tests.adapters.redis.test_broker_contract import RedisUnderTest
 from tests.broker_suites.dead_letter_queues import (
     ALWAYS,
@@ -17,6 +16,7 @@ from tests.broker_suites.dead_letter_queues import (
     publish,
     wait_for_letters,
 )
+from tests.support.shops.redis import a_config, entries, url_at
 
 pytestmark = pytest.mark.service("redis")
 

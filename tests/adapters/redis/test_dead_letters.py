@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.adapters.redis.shop import OrderPaid, a_client, an_event_manager, entries
 from tests.services.disposable import disposable
+from tests.support.shops.redis import OrderPaid, a_client, an_event_manager, entries
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")

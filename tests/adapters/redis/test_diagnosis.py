@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.adapters.redis.shop import a_client, an_event_manager, url_at
 from tests.services.disposable import disposable
+from tests.support.shops.redis import a_client, an_event_manager, url_at
 
 pytestmark = pytest.mark.service("redis")
 

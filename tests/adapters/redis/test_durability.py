@@ -15,7 +15,11 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import Receipt
 from pragmatic_ddd_redis import RedisStartError
 from tests.adapters.redis.consumer_process import eventually
-from tests.adapters.redis.shop import (
+from tests.services.disposable import disposable
+from tests.services.port import Port
+from tests.services.redis import Redis
+from tests.services.service import Service
+from tests.support.shops.redis import (
     OrderPaid,
     a_client,
     a_stored_event,
@@ -23,10 +27,6 @@ from tests.adapters.redis.shop import (
     entries,
     unique,
 )
-from tests.services.disposable import disposable
-from tests.services.port import Port
-from tests.services.redis import Redis
-from tests.services.service import Service
 
 pytestmark = pytest.mark.service("redis")
 

@@ -14,7 +14,10 @@ from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, Eve
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.testing.event_manager import SubscriberCalls
 from pragmatic_ddd_redis import RedisStreamsEventManager
-from tests.adapters.redis.shop import (
+from tests.services.disposable import disposable
+from tests.services.service import Service
+from tests.support.script import needs_fork, run_program
+from tests.support.shops.redis import (
     OrderPaid,
     a_client,
     a_stored_event,
@@ -25,9 +28,6 @@ from tests.adapters.redis.shop import (
     unique,
     url_at,
 )
-from tests.services.disposable import disposable
-from tests.services.service import Service
-from tests.support.script import needs_fork, run_program
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 

@@ -12,10 +12,10 @@ import redis
 
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, InfrastructureError
 from pragmatic_ddd_redis.inbox_cache import RedisInboxCache
-from tests.adapters.redis.shop import OrderPaid, a_client, an_event_manager, entries
 from tests.services import program
 from tests.services.disposable import disposable
 from tests.services.port import HOST, Port
+from tests.support.shops.redis import OrderPaid, a_client, an_event_manager, entries
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 

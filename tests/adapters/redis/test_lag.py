@@ -3,7 +3,7 @@
 import pytest
 
 from pragmatic_ddd.errors import InfrastructureError
-from tests.adapters.redis.shop import an_event_manager, url_at
+from tests.support.shops.redis import an_event_manager, url_at
 
 pytestmark = pytest.mark.service("redis")
 

@@ -6,7 +6,7 @@ from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_redis.errors import RejectedMessageError
 from pragmatic_ddd_redis.messages import StreamEntry, fields_of
-from tests.adapters.redis.shop import a_stored_event
+from tests.support.shops.redis import a_stored_event
 
 
 def an_entry(fields: list[bytes]) -> StreamEntry:

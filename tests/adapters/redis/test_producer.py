@@ -14,7 +14,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import IEventManager, Receipt
 from pragmatic_ddd_redis import RedisStreamsEventManager
-from tests.adapters.redis.shop import (
+from tests.support.shops.redis import (
     OrderPaid,
     a_stored_event,
     an_event_manager,

@@ -15,7 +15,8 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import Receipt
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd_local import InMemoryOutboxStore
-from tests.adapters.redis.shop import (
+from tests.services.disposable import disposable
+from tests.support.shops.redis import (
     a_client,
     a_stored_event,
     an_event_manager,
@@ -23,7 +24,6 @@ from tests.adapters.redis.shop import (
     ids,
     url_at,
 )
-from tests.services.disposable import disposable
 
 pytestmark = pytest.mark.service("redis")
 

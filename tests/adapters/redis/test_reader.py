@@ -13,7 +13,7 @@ from pragmatic_ddd_redis.consumer import StreamSource
 from pragmatic_ddd_redis.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.reader import CONSUMER, StreamLease, StreamReader
-from tests.adapters.redis.shop import a_config, connections, entries
+from tests.support.shops.redis import a_config, connections, entries
 
 pytestmark = pytest.mark.service("redis")
 

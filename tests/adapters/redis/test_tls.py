@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from pragmatic_ddd.errors import BrokerUnavailableError
-from tests.adapters.redis.shop import OrderPaid, a_client, an_event_manager, entries
 from tests.services.disposable import disposable
 from tests.services.port import Port
+from tests.support.shops.redis import OrderPaid, a_client, an_event_manager, entries
 
 pytestmark = pytest.mark.service("redis")
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.outbox_builders import eventually
 from tests.support.script import child_environment
-from tests.unit.application.outbox.builders import eventually
 
 pytestmark = pytest.mark.extended
 

@@ -16,9 +16,9 @@ from pragmatic_ddd.application.events.dead_letters import is_foreign
 from pragmatic_ddd_app import Application, JavaFormat
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES, encode_properties
 from pragmatic_ddd_rocketmq_remoting.protocol import send_fields
-from tests.acceptance.brokers.catalogue import broker
 from tests.services import remoting
 from tests.services.rocketmq import broker_port
+from tests.support.brokers.catalogue import broker
 from tests.support.waiting import wait_for
 
 _PATIENCE_SECONDS = 90
@@ -71,7 +71,7 @@ def _dead_letters(app, count):
 
 
 class CompressedMessageTests:
-    """``over`` is a name from ``tests/acceptance/brokers``."""
+    """``over`` is a name from ``tests/support/brokers``."""
 
     over: str
     settings: ClassVar = {}

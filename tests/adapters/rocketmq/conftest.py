@@ -6,8 +6,8 @@ from collections.abc import Iterator
 import pytest
 
 from pragmatic_ddd_rocketmq import RocketMqEventManager
-from tests.adapters.rocketmq.shop import an_event_manager, unique, warm_up
 from tests.services.admin import create_topic
+from tests.support.shops.rocketmq import an_event_manager, unique, warm_up
 
 
 @pytest.fixture(scope="module")

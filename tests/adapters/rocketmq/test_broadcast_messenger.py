@@ -9,9 +9,9 @@ from pragmatic_ddd.ports import ITopicResolver
 from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_rocketmq import RocketMqEventManager
-from tests.adapters.rocketmq.shop import a_config, unique, warm_up
 from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
 from tests.services.admin import create_topic
+from tests.support.shops.rocketmq import a_config, unique, warm_up
 
 
 @pytest.mark.service("rocketmq")

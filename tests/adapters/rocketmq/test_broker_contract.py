@@ -30,14 +30,14 @@ from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq_remoting import validation
 from pragmatic_ddd_rocketmq_remoting.events import PREFIX
-from tests.adapters.rocketmq.shop import a_config, a_library, a_message, name_servers, unique
-from tests.adapters.rocketmq.shop import warm_up as warmed_up
 from tests.adapters.rocketmq.stand_in import renaming_name_server
 from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
 from tests.services.admin import create_topic
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_messages import StoredMessage, stored_messages
 from tests.support import servers
+from tests.support.shops.rocketmq import a_config, a_library, a_message, name_servers, unique
+from tests.support.shops.rocketmq import warm_up as warmed_up
 from tests.support.tcp_gate import TcpGate
 
 _ATTEMPTS = 3

@@ -15,17 +15,17 @@ from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from tests.adapters.rocketmq.letters import ids, no_progress, plant
-from tests.adapters.rocketmq.shop import (
+from tests.services import remoting
+from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, acl_settings, disposable_cluster
+from tests.support import child
+from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.shops.rocketmq import (
     OrderPaid,
     a_config,
     a_stored_event,
     an_event_manager,
     unique,
 )
-from tests.services import remoting
-from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, acl_settings, disposable_cluster
-from tests.support import child
-from tests.support.databases import outbox_database, sqlite_engine
 from tests.support.waiting import holds
 
 # The first test also waits for the whole cluster to start.

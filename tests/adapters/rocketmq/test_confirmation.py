@@ -18,9 +18,9 @@ from pragmatic_ddd_rocketmq import RocketMqEventManager, selection
 from pragmatic_ddd_rocketmq import event_manager as event_manager_module
 from pragmatic_ddd_rocketmq.client import NativeLibrary
 from pragmatic_ddd_rocketmq.messages import OutgoingMessage, outgoing
-from tests.adapters.rocketmq.shop import a_library, a_stored_event, an_event_manager, warm_up
 from tests.support.databases import OutboxDatabase, outbox_database, sqlite_engine
-from tests.unit.application.outbox.builders import seconds
+from tests.support.outbox_builders import seconds
+from tests.support.shops.rocketmq import a_library, a_stored_event, an_event_manager, warm_up
 
 pytestmark = pytest.mark.service("rocketmq")
 

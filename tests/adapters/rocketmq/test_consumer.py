@@ -9,9 +9,9 @@ from pragmatic_ddd_rocketmq import RocketMqStartError
 from pragmatic_ddd_rocketmq.consumer import NativeConsumer
 from pragmatic_ddd_rocketmq.topology import NameServers
 from tests.adapters.rocketmq.heap import COUNTED, needs_a_counted_heap
-from tests.adapters.rocketmq.shop import a_library, processing, unique
 from tests.services.admin import create_topic
 from tests.support.script import run_program
+from tests.support.shops.rocketmq import a_library, processing, unique
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.consumer"
 

@@ -6,14 +6,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from pragmatic_ddd_rocketmq import RocketMqEventManager
-from tests.adapters.rocketmq.shop import (
-    OrderPaid,
-    unique,
-)
 from tests.adapters.rocketmq.unreadable_messages import dead_letters, send_raw
 from tests.services.admin import create_consumer_group, create_topic
 from tests.services.rocketmq_messages import stored_messages
 from tests.support import child
+from tests.support.shops.rocketmq import (
+    OrderPaid,
+    unique,
+)
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.consumer_subscribers"
 

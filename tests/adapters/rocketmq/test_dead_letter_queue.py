@@ -10,15 +10,6 @@ import pytest
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_rocketmq import RocketMqDeadLetterQueue
 from tests.adapters.rocketmq.letters import ids, no_progress, plant
-from tests.adapters.rocketmq.shop import (
-    OrderPaid,
-    a_config,
-    a_message,
-    a_stored_event,
-    an_event_manager,
-    unique,
-    warm_up,
-)
 from tests.adapters.rocketmq.stand_in import silent_broker
 from tests.adapters.rocketmq.test_broker_contract import gated_broker
 from tests.broker_suites.dead_letter_queues import DeadLetterQueueTests
@@ -27,6 +18,15 @@ from tests.services.admin import create_topic, has_route
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_messages import stored_messages
 from tests.support import servers
+from tests.support.shops.rocketmq import (
+    OrderPaid,
+    a_config,
+    a_message,
+    a_stored_event,
+    an_event_manager,
+    unique,
+    warm_up,
+)
 from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq")

@@ -3,7 +3,6 @@
 import pytest
 
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
-from tests.adapters.rocketmq.shop import OrderPaid, unique
 from tests.adapters.rocketmq.unreadable_messages import (
     assert_all_are_dead_letters,
     dead_letters,
@@ -12,6 +11,7 @@ from tests.adapters.rocketmq.unreadable_messages import (
 )
 from tests.services.admin import create_topic
 from tests.support import child
+from tests.support.shops.rocketmq import OrderPaid, unique
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.consumer_subscribers"
 

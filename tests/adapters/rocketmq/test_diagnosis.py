@@ -5,12 +5,12 @@ import socket
 
 import pytest
 
-from tests.adapters.rocketmq.shop import an_event_manager, unique
 from tests.adapters.rocketmq.stand_in import renaming_name_server
 from tests.services import remoting
 from tests.services.rocketmq import broker_port
 from tests.support import servers
 from tests.support.script import run_program
+from tests.support.shops.rocketmq import an_event_manager, unique
 from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq")

@@ -20,7 +20,7 @@ from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_local.counting_metrics import CountingMetrics
 from pragmatic_ddd_rocketmq import RocketMqEventManager, RocketMqStartError, checked_topic
-from tests.adapters.rocketmq.shop import (
+from tests.support.shops.rocketmq import (
     OrderPaid,
     OrderPlaced,
     a_stored_event,

@@ -9,9 +9,9 @@ from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, ResponseCode
 from tests.adapters.rocketmq.pull.group import PATIENCE, Group
 from tests.adapters.rocketmq.scripted import ScriptedServer, route
-from tests.adapters.rocketmq.shop import a_config
 from tests.services.admin import create_consumer_group
 from tests.support import servers
+from tests.support.shops.rocketmq import a_config
 
 pytestmark = pytest.mark.service("rocketmq")
 

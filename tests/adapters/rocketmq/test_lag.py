@@ -10,8 +10,8 @@ from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode
 from pragmatic_ddd_rocketmq_remoting.queues import queues_of
-from tests.adapters.rocketmq.shop import a_config, an_event_manager, unique
 from tests.services.admin import create_consumer_group
+from tests.support.shops.rocketmq import a_config, an_event_manager, unique
 
 pytestmark = pytest.mark.service("rocketmq")
 

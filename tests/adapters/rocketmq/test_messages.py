@@ -16,7 +16,7 @@ from pragmatic_ddd_rocketmq_remoting.events import (
     received,
 )
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
-from tests.adapters.rocketmq.shop import a_stored_event
+from tests.support.shops.rocketmq import a_stored_event
 
 
 def delivered(message: OutgoingMessage, **properties: str) -> ReceivedMessage:

@@ -10,7 +10,7 @@ from pragmatic_ddd_rocketmq.messages import (
     OutgoingMessage,
 )
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
-from tests.adapters.rocketmq.shop import a_message
+from tests.support.shops.rocketmq import a_message
 
 
 @pytest.mark.parametrize(

@@ -14,10 +14,10 @@ from pragmatic_ddd_rocketmq_remoting.protocol import decode_json
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
 from tests.adapters.rocketmq.pull.group import Group, Handler, eventually
 from tests.adapters.rocketmq.scripted import ScriptedServer, route
-from tests.adapters.rocketmq.shop import a_config, an_event_manager, unique
 from tests.services import remoting
 from tests.services.rocketmq import name_server_port
 from tests.support import servers
+from tests.support.shops.rocketmq import a_config, an_event_manager, unique
 
 _UNKNOWN_TOPIC = {"code": 17}
 _NOT_ROCKETMQ = b"HTTP/1.1 400"  # fails as silence does, but without the wait

@@ -8,10 +8,10 @@ import pytest
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from tests.adapters.rocketmq.earlier_events import expire_stored_events, wait_until_stored
-from tests.adapters.rocketmq.shop import OrderPaid, a_config, an_event_manager, unique
 from tests.services.admin import create_topic
 from tests.services.rocketmq_cluster import SHORT_RETENTION, disposable_cluster
 from tests.support import child, servers
+from tests.support.shops.rocketmq import OrderPaid, a_config, an_event_manager, unique
 
 pytestmark = pytest.mark.service("rocketmq")
 

@@ -6,16 +6,16 @@ from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq_remoting.connection import request
 from pragmatic_ddd_rocketmq_remoting.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode
-from tests.adapters.rocketmq.shop import (
+from tests.services.admin import create_topic
+from tests.services.rocketmq import broker_port
+from tests.support import child
+from tests.support.shops.rocketmq import (
     OrderPaid,
     a_config,
     an_event_manager,
     unique,
     warm_up,
 )
-from tests.services.admin import create_topic
-from tests.services.rocketmq import broker_port
-from tests.support import child
 
 pytestmark = pytest.mark.service("rocketmq")
 

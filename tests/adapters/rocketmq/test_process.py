@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.adapters.rocketmq.shop import unique
 from tests.services.admin import create_topic
 from tests.support.script import run_program
+from tests.support.shops.rocketmq import unique
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.process"
 

@@ -17,8 +17,8 @@ from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq.topology import NameServers
 from tests.adapters.rocketmq.heap import COUNTED, needs_a_counted_heap
-from tests.adapters.rocketmq.shop import a_library, a_message, name_servers, unique, warm_up
 from tests.support.script import needs_proc, run_program
+from tests.support.shops.rocketmq import a_library, a_message, name_servers, unique, warm_up
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.producer"
 

@@ -20,7 +20,10 @@ from pragmatic_ddd_rocketmq.sender import BuiltinSender
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from tests.adapters.rocketmq.letters import ids, no_progress, plant
-from tests.adapters.rocketmq.shop import (
+from tests.services import remoting
+from tests.services.admin import MessageType
+from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
+from tests.support.shops.rocketmq import (
     OrderPaid,
     a_config,
     a_message,
@@ -28,9 +31,6 @@ from tests.adapters.rocketmq.shop import (
     an_event_manager,
     unique,
 )
-from tests.services import remoting
-from tests.services.admin import MessageType
-from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
 from tests.support.waiting import holds
 
 pytestmark = [pytest.mark.slow, pytest.mark.service("rocketmq"), pytest.mark.timeout(600)]

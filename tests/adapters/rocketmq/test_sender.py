@@ -14,7 +14,8 @@ from pragmatic_ddd_rocketmq import RocketMqEventManager
 from pragmatic_ddd_rocketmq.batches import MAX_BATCH_BYTES
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
-from tests.adapters.rocketmq.shop import (
+from tests.services.rocketmq_messages import stored_messages
+from tests.support.shops.rocketmq import (
     ShopSerializer,
     a_config,
     a_message,
@@ -22,7 +23,6 @@ from tests.adapters.rocketmq.shop import (
     an_event_manager,
     unique,
 )
-from tests.services.rocketmq_messages import stored_messages
 from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq")

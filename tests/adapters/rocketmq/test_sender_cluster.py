@@ -12,8 +12,8 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import Receipt
 from pragmatic_ddd_rocketmq import sender_routes
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
-from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager, unique
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
+from tests.support.shops.rocketmq import a_stored_event, an_event_manager, unique
 from tests.support.waiting import holds
 
 pytestmark = [pytest.mark.service("rocketmq"), pytest.mark.slow]

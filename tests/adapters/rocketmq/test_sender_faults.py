@@ -26,7 +26,7 @@ from pragmatic_ddd_rocketmq_remoting.connection import Connection
 from pragmatic_ddd_rocketmq_remoting.protocol import MAX_FRAME_BYTES
 from pragmatic_ddd_rocketmq_remoting.routes import parse_route
 from tests.adapters.rocketmq.scripted import STORED, ScriptedServer, framed, route
-from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager
+from tests.support.shops.rocketmq import a_stored_event, an_event_manager
 from tests.support.waiting import holds
 
 _DEADLINE = dt.timedelta(seconds=60)

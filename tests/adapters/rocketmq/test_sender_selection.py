@@ -10,10 +10,10 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.wiring.brokers import broker_at
 from pragmatic_ddd_rocketmq import RocketMqConfig
 from tests.adapters.rocketmq.letters import plant
-from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager, unique
 from tests.services.admin import create_topic
 from tests.services.rocketmq_messages import stored_messages
 from tests.support.script import run_program
+from tests.support.shops.rocketmq import a_stored_event, an_event_manager, unique
 
 
 @pytest.mark.parametrize(

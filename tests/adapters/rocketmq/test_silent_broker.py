@@ -11,10 +11,10 @@ from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRe
 from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_rocketmq import RocketMqEventManager
-from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager
 from tests.adapters.rocketmq.stand_in import silent_broker
 from tests.support.databases import outbox_database, sqlite_engine
-from tests.unit.application.outbox.builders import seconds
+from tests.support.outbox_builders import seconds
+from tests.support.shops.rocketmq import a_stored_event, an_event_manager
 
 pytestmark = pytest.mark.service("rocketmq")  # whose native client these need
 

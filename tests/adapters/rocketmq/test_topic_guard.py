@@ -6,7 +6,6 @@ import pytest
 
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.ports import Delivered, OutboxStatus
-from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager, unique
 from tests.services.rocketmq_cluster import disposable_cluster
 from tests.support.databases import (
     mariadb_engine,
@@ -14,6 +13,7 @@ from tests.support.databases import (
     postgresql_engine,
     sqlite_engine,
 )
+from tests.support.shops.rocketmq import a_stored_event, an_event_manager, unique
 from tests.support.waiting import eventually
 from tests.support.warning_codes import warning_codes
 

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
-from tests.adapters.rocketmq_grpc.shop import a_topic, an_event_manager
 from tests.services.disposable import disposable
 from tests.services.port import Port
 from tests.services.rocketmq_proxy import RocketMqProxy
 from tests.services.service import Service
+from tests.support.shops.rocketmq_grpc import a_topic, an_event_manager
 
 _AUTHENTICATION = {
     "authenticationEnabled": True,

@@ -7,7 +7,7 @@ import pytest
 
 from pragmatic_ddd.errors import BrokerUnavailableError
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcStartError
-from tests.adapters.rocketmq_grpc.shop import (
+from tests.support.shops.rocketmq_grpc import (
     OrderPaid,
     a_group,
     a_stored_event,

@@ -13,16 +13,16 @@ import pytest
 from pragmatic_ddd.testing.event_manager import SubscriberCalls
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
-from tests.adapters.rocketmq_grpc.shop import (
+from tests.services.rocketmq_messages import stored_messages
+from tests.support import servers
+from tests.support.script import run_program
+from tests.support.shops.rocketmq_grpc import (
     OrderPaid,
     a_group,
     a_stored_event,
     a_topic,
     an_event_manager,
 )
-from tests.services.rocketmq_messages import stored_messages
-from tests.support import servers
-from tests.support.script import run_program
 
 pytestmark = pytest.mark.service("rocketmq", "rocketmq-grpc", "remoting-python")
 

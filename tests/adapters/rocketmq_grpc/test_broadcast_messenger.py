@@ -9,8 +9,8 @@ from pragmatic_ddd.ports import ITopicResolver
 from pragmatic_ddd.testing.broadcast_messenger import BroadcastMessengerContract
 from pragmatic_ddd_orjson import OrjsonEventSerializer
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
-from tests.adapters.rocketmq_grpc.shop import a_config, a_group, a_topic
 from tests.broker_suites.broadcast_receivers import Received, receivers, serializer, topic_resolver
+from tests.support.shops.rocketmq_grpc import a_config, a_group, a_topic
 
 
 @pytest.mark.service("rocketmq-grpc")

@@ -29,7 +29,12 @@ from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq_grpc.producer import Producer
-from tests.adapters.rocketmq_grpc.shop import (
+from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
+from tests.services.admin import MessageType, create_consumer_group, create_topic
+from tests.services.rocketmq_messages import StoredMessage, stored_messages
+from tests.services.service import Service
+from tests.support import servers
+from tests.support.shops.rocketmq_grpc import (
     BRIEFLY_INVISIBLE,
     a_config,
     a_connection,
@@ -37,11 +42,6 @@ from tests.adapters.rocketmq_grpc.shop import (
     an_event_manager,
     unique,
 )
-from tests.broker_suites.broker_parts import contract_encoding, contract_outbox, contract_serializer
-from tests.services.admin import MessageType, create_consumer_group, create_topic
-from tests.services.rocketmq_messages import StoredMessage, stored_messages
-from tests.services.service import Service
-from tests.support import servers
 from tests.support.tcp_gate import TcpGate
 
 _ATTEMPTS = 3

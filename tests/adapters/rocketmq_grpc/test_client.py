@@ -12,8 +12,8 @@ from pragmatic_ddd_rocketmq_grpc.client import (
     load_client_library,
     shut_down,
 )
-from tests.adapters.rocketmq_grpc.shop import a_connection, an_event_manager
 from tests.support.script import run_program
+from tests.support.shops.rocketmq_grpc import a_connection, an_event_manager
 
 _PROGRAMS = "tests.adapters.rocketmq_grpc.programs.client"
 

@@ -8,8 +8,8 @@ import pytest
 from pragmatic_ddd.errors import PartitionUnavailableError
 from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
-from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_stored_event, an_event_manager
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
+from tests.support.shops.rocketmq_grpc import OrderPaid, a_stored_event, an_event_manager
 from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")

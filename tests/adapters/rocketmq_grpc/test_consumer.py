@@ -24,7 +24,13 @@ from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import (
     ORIGINAL_QUEUE,
     ORIGINAL_TOPIC,
 )
-from tests.adapters.rocketmq_grpc.shop import (
+from tests.services.admin import MessageType, create_consumer_group, create_topic
+from tests.services.process import freeze
+from tests.services.rocketmq_messages import stored_messages
+from tests.services.service import Service
+from tests.support import child, waiting
+from tests.support.script import needs_proc
+from tests.support.shops.rocketmq_grpc import (
     BRIEFLY_INVISIBLE,
     OrderPaid,
     a_group,
@@ -33,12 +39,6 @@ from tests.adapters.rocketmq_grpc.shop import (
     an_event_manager,
     unique,
 )
-from tests.services.admin import MessageType, create_consumer_group, create_topic
-from tests.services.process import freeze
-from tests.services.rocketmq_messages import stored_messages
-from tests.services.service import Service
-from tests.support import child, waiting
-from tests.support.script import needs_proc
 
 _PROGRAMS = "tests.adapters.rocketmq_grpc.programs.consumer"
 

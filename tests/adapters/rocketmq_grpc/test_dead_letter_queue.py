@@ -7,11 +7,11 @@ import pytest
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcDeadLetterQueue
 from tests.adapters.rocketmq.letters import ids, no_progress, plant
-from tests.adapters.rocketmq_grpc.shop import a_config, a_group, a_stored_event, unique
 from tests.adapters.rocketmq_grpc.test_broker_contract import GatedProxy
 from tests.broker_suites.dead_letter_queues import DeadLetterQueueTests
 from tests.services.rocketmq_messages import stored_messages
 from tests.support import servers
+from tests.support.shops.rocketmq_grpc import a_config, a_group, a_stored_event, unique
 from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("rocketmq-grpc")

@@ -5,9 +5,9 @@ import socket
 
 import pytest
 
-from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_group, an_event_manager, unique
 from tests.services.admin import create_consumer_group, create_topic
 from tests.support import servers
+from tests.support.shops.rocketmq_grpc import OrderPaid, a_group, an_event_manager, unique
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import holds
 

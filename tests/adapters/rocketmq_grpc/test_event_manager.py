@@ -23,7 +23,9 @@ from pragmatic_ddd_rocketmq_grpc import (
 )
 from pragmatic_ddd_rocketmq_grpc.client import load_client_library
 from pragmatic_ddd_rocketmq_grpc.producer import send_request
-from tests.adapters.rocketmq_grpc.shop import (
+from tests.services.admin import create_consumer_group
+from tests.services.rocketmq_messages import stored_messages
+from tests.support.shops.rocketmq_grpc import (
     OrderPaid,
     a_config,
     a_group,
@@ -32,8 +34,6 @@ from tests.adapters.rocketmq_grpc.shop import (
     an_event_manager,
     unique,
 )
-from tests.services.admin import create_consumer_group
-from tests.services.rocketmq_messages import stored_messages
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

@@ -12,8 +12,8 @@ import pytest
 from pragmatic_ddd_rocketmq_grpc.messages import MAX_BODY_BYTES, OutgoingMessage
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
-from tests.adapters.rocketmq_grpc.shop import ROOM, a_connection, a_message, a_topic
 from tests.services.rocketmq_messages import stored_messages
+from tests.support.shops.rocketmq_grpc import ROOM, a_connection, a_message, a_topic
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

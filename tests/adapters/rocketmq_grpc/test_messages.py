@@ -14,7 +14,7 @@ from pragmatic_ddd_rocketmq_remoting.events import (
     received,
 )
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
-from tests.adapters.rocketmq_grpc.shop import a_stored_event
+from tests.support.shops.rocketmq_grpc import a_stored_event
 
 
 def arrived(message: OutgoingMessage) -> ReceivedMessage:

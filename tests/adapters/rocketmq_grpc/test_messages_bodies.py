@@ -15,7 +15,7 @@ from tests.adapters.rocketmq.unreadable_messages import (
     send_raw,
     send_unreadable_messages,
 )
-from tests.adapters.rocketmq_grpc.shop import OrderPaid, OrderPlaced, a_group, an_event_manager
+from tests.support.shops.rocketmq_grpc import OrderPaid, OrderPlaced, a_group, an_event_manager
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 

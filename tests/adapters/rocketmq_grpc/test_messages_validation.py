@@ -8,7 +8,7 @@ import pytest
 from pragmatic_ddd_rocketmq_grpc import checked_topic
 from pragmatic_ddd_rocketmq_grpc.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
-from tests.adapters.rocketmq_grpc.shop import ROOM, a_message
+from tests.support.shops.rocketmq_grpc import ROOM, a_message
 
 _NOW = dt.datetime.now(dt.UTC)
 

@@ -7,10 +7,10 @@ import pytest
 
 from pragmatic_ddd.application.topic_setup import TopicOptions
 from tests.adapters.rocketmq.earlier_events import expire_stored_events, queues, wait_until_stored
-from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_group, an_event_manager
 from tests.services.admin import MessageType, update_topic
 from tests.services.rocketmq_cluster import SHORT_RETENTION, disposable_cluster
 from tests.support import servers
+from tests.support.shops.rocketmq_grpc import OrderPaid, a_group, an_event_manager
 from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.adapters.rocketmq_grpc.shop import a_group, a_topic
 from tests.support.script import needs_fork, run_program
+from tests.support.shops.rocketmq_grpc import a_group, a_topic
 
 _PROGRAMS = "tests.adapters.rocketmq_grpc.programs.process"
 

@@ -19,11 +19,11 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
     UndeliverableError,
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
-from tests.adapters.rocketmq_grpc.shop import a_connection, a_message, a_topic, unique
 from tests.services.admin import MessageType, create_topic
 from tests.services.rocketmq_messages import stored_messages
 from tests.services.service import Service
 from tests.support import waiting
+from tests.support.shops.rocketmq_grpc import a_connection, a_message, a_topic, unique
 from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("rocketmq-grpc")

@@ -9,7 +9,9 @@ import pytest
 
 from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver, ReceivingError
-from tests.adapters.rocketmq_grpc.shop import (
+from tests.services.admin import create_consumer_group
+from tests.support import servers
+from tests.support.shops.rocketmq_grpc import (
     BRIEFLY_INVISIBLE,
     OrderPaid,
     a_connection,
@@ -17,8 +19,6 @@ from tests.adapters.rocketmq_grpc.shop import (
     an_event_manager,
     unique,
 )
-from tests.services.admin import create_consumer_group
-from tests.support import servers
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import holds
 

@@ -1,7 +1,7 @@
 """The start reports an unsupported runtime and settings without effect."""
 
-from tests.adapters.rocketmq_grpc.shop import an_event_manager
 from tests.support.script import run_program
+from tests.support.shops.rocketmq_grpc import an_event_manager
 
 
 def test_the_start_raises_under_gevent():

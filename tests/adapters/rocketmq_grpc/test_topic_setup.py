@@ -6,9 +6,9 @@ import pytest
 
 from pragmatic_ddd.application.topic_setup import TopicOptions
 from pragmatic_ddd.errors import ConfigurationError
-from tests.adapters.rocketmq_grpc.shop import an_event_manager, unique
 from tests.services.admin import create_consumer_group, create_topic
 from tests.support import servers
+from tests.support.shops.rocketmq_grpc import an_event_manager, unique
 from tests.support.waiting import holds
 
 pytestmark = pytest.mark.service("rocketmq-grpc")

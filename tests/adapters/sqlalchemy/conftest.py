@@ -5,7 +5,7 @@ import socket
 import pytest
 import sqlalchemy as sa
 
-from tests.adapters.sqlalchemy.durable.fixtures import (
+from tests.support.durable.fixtures import (
     app,
     database,
     database_named,

@@ -10,8 +10,8 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import SqlAlchemySegmentAllocator, id_segment_table
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
 
 
 def engine_of(database: str, folder: Path) -> sa.Engine:

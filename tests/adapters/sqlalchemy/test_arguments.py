@@ -24,10 +24,10 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_table,
     validate_schema,
 )
-from tests.adapters.sqlalchemy.databases import shop
-from tests.adapters.sqlalchemy.outboxes import outbox
-from tests.adapters.sqlalchemy.shop import Shop
 from tests.support.databases import OutboxDatabase
+from tests.support.sqlalchemy.databases import shop
+from tests.support.sqlalchemy.outboxes import outbox
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["outbox", "shop"]
 

@@ -6,9 +6,9 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError, OutboxSchemaError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitsOfWork
-from tests.adapters.sqlalchemy.models import Order
-from tests.adapters.sqlalchemy.shop import shop_on
 from tests.support.databases import mariadb_engine, outbox_database
+from tests.support.sqlalchemy.models import Order
+from tests.support.sqlalchemy.shop import shop_on
 
 pytestmark = pytest.mark.service("mariadb")
 

@@ -20,9 +20,9 @@ from pragmatic_ddd_sqlalchemy import (
 )
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions
-from tests.adapters.sqlalchemy.models import Order, order_table, outbox_message
-from tests.adapters.sqlalchemy.shop import shop_on, sqlite_shop
 from tests.adapters.sqlalchemy.test_errors_drivers import POSTGRESQL, run
+from tests.support.sqlalchemy.models import Order, order_table, outbox_message
+from tests.support.sqlalchemy.shop import shop_on, sqlite_shop
 from tests.support.tcp_gate import TcpGate
 
 on_postgresql = pytest.mark.service("postgresql")

@@ -20,8 +20,8 @@ from pragmatic_ddd_sqlalchemy import (
     is_commit_outcome_unknown,
 )
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from tests.adapters.sqlalchemy.models import Order, order_table, outbox_message
-from tests.adapters.sqlalchemy.shop import shop_on, sqlite_shop
+from tests.support.sqlalchemy.models import Order, order_table, outbox_message
+from tests.support.sqlalchemy.shop import shop_on, sqlite_shop
 from tests.support.tcp_gate import TcpGate
 
 POSTGRESQL = [

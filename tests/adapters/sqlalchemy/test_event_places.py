@@ -21,8 +21,9 @@ from pragmatic_ddd_sqlalchemy import (
     event_places_ddl,
     event_places_table,
 )
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.adapters.sqlalchemy.models import (
+from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
+from tests.support.sqlalchemy.models import (
     Counter,
     Happened,
     Note,
@@ -30,10 +31,9 @@ from tests.adapters.sqlalchemy.models import (
     OrderPaid,
     outbox_message,
 )
-from tests.adapters.sqlalchemy.outboxes import engine_of
-from tests.adapters.sqlalchemy.shop import empty_tables
-from tests.adapters.sqlalchemy.statements import statements_of
-from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
+from tests.support.sqlalchemy.outboxes import engine_of
+from tests.support.sqlalchemy.shop import empty_tables
+from tests.support.sqlalchemy.statements import statements_of
 
 _places_metadata = sa.MetaData()
 places = event_places_table(_places_metadata, f"{outbox_message.name}_places")

@@ -15,9 +15,9 @@ from pragmatic_ddd.errors import (
     UnitOfWorkError,
 )
 from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import Happened, Order, RateQuoted, metadata
-from tests.adapters.sqlalchemy.shop import Shop, sqlite_shop
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import Happened, Order, RateQuoted, metadata
+from tests.support.sqlalchemy.shop import Shop, sqlite_shop
 
 __all__ = ["any_shop", "shop"]
 
@@ -171,7 +171,7 @@ def test_an_engine_or_an_async_connection_is_rejected(shop: Shop) -> None:
 
 @pytest.mark.service("postgresql")
 def test_a_connection_in_autocommit_is_rejected() -> None:
-    from tests.adapters.sqlalchemy.shop import shop_on
+    from tests.support.sqlalchemy.shop import shop_on
 
     with shop_on("postgresql") as shop:
         options = {"isolation_level": "AUTOCOMMIT"}

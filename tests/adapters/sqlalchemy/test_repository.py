@@ -10,9 +10,9 @@ from sqlalchemy.orm import Session, sessionmaker
 from pragmatic_ddd.errors import ConcurrencyError, OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports import IRepository
 from pragmatic_ddd_sqlalchemy import Repository, SqlAlchemyUnitsOfWork
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import Booking, Line, Lorry, Note, Order, Ticket, Vehicle
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import Booking, Line, Lorry, Note, Order, Ticket, Vehicle
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

@@ -18,7 +18,7 @@ from pragmatic_ddd_sqlalchemy import (
 )
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
-from tests.adapters.console.visitor import visitor_of
+from tests.support.console_visitor import visitor_of
 from tests.support.databases import postgresql_engine
 
 pytestmark = pytest.mark.service("postgresql")

@@ -30,11 +30,11 @@ from pragmatic_ddd.testing.serializer import (
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox
 from tests.adapters.orjson.everything import EVENTS, Everything, exact
-from tests.adapters.sqlalchemy.outboxes import (
+from tests.support.databases import OutboxDatabase
+from tests.support.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     stored_bytes,
 )
-from tests.support.databases import OutboxDatabase
 
 # A failure is shown as it was found: to make it smaller would take minutes through a database,
 # and the same strategies do so without one in tests/adapters/orjson.

@@ -11,11 +11,11 @@ from pragmatic_ddd.ports import OutboxMessage, Reservation
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MAX_RECEIPT_LENGTH
-from tests.adapters.sqlalchemy.outboxes import (
+from tests.support.databases import OutboxDatabase, outbox_database
+from tests.support.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     lax_mariadb_engine,
 )
-from tests.support.databases import OutboxDatabase, outbox_database
 
 ODD = (
     "\N{GRINNING FACE}",

@@ -12,16 +12,16 @@ from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.adapters.sqlalchemy.outboxes import (
-    lasting_outbox,  # noqa: F401  # a fixture
-    set_on_connect,
-)
 from tests.support.databases import (
     OutboxDatabase,
     is_mysql,
     mariadb_engine,
     outbox_database,
     postgresql_engine,
+)
+from tests.support.sqlalchemy.outboxes import (
+    lasting_outbox,  # noqa: F401  # a fixture
+    set_on_connect,
 )
 
 _TOKYO = dt.timezone(dt.timedelta(hours=9))

@@ -14,14 +14,14 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from pragmatic_ddd.testing.serializer import REFUSALS, ValuesRecorded
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from tests.adapters.sqlalchemy.databases import any_shop  # noqa: F401  # a fixture
-from tests.adapters.sqlalchemy.models import Order
-from tests.adapters.sqlalchemy.outboxes import (
+from tests.support.databases import OutboxDatabase, outbox_database
+from tests.support.sqlalchemy.databases import any_shop  # noqa: F401  # a fixture
+from tests.support.sqlalchemy.models import Order
+from tests.support.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     lax_mariadb_engine,
 )
-from tests.adapters.sqlalchemy.shop import Shop
-from tests.support.databases import OutboxDatabase, outbox_database
+from tests.support.sqlalchemy.shop import Shop
 
 _SURROGATE = "half \ud800"
 

@@ -22,7 +22,6 @@ from pragmatic_ddd_sqlalchemy.tables import (
     inbox_table,
     watermark_table,
 )
-from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.support import servers
 from tests.support.databases import (
     EVERY_DATABASE,
@@ -32,6 +31,7 @@ from tests.support.databases import (
     postgresql_engine,
     sqlite_engine,
 )
+from tests.support.sqlalchemy.outboxes import engine_of
 
 _BY_AGGREGATE = "aggregate_type, aggregate_id, id"
 

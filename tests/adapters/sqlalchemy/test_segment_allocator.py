@@ -26,7 +26,6 @@ from pragmatic_ddd_sqlalchemy import (
     id_segment_table,
     read_only,
 )
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.sequences import (
     any_allocator,  # noqa: F401  # a fixture
     engine_of,
@@ -35,6 +34,7 @@ from tests.adapters.sqlalchemy.sequences import (
 )
 from tests.support.databases import postgresql_engine
 from tests.support.script import needs_fork
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
 
 _LONG = dt.timedelta(seconds=40)
 

@@ -12,9 +12,9 @@ import attrs
 import pytest
 
 from pragmatic_ddd_sqlalchemy import SqlAlchemySegmentAllocator
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.sequences import engine_of, sequences_on
 from tests.support.script import needs_fork, run_program
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
 
 pytestmark = pytest.mark.extended
 

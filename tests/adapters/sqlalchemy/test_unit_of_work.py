@@ -20,9 +20,9 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import IUnitOfWork
 from pragmatic_ddd_local import InMemoryRepository, InMemoryTransactionOperations
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork, SqlAlchemyUnitsOfWork
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import Booking, Lorry, Order, Ticket, Vehicle
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import Booking, Lorry, Order, Ticket, Vehicle
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

@@ -11,8 +11,8 @@ from pragmatic_ddd.domain import AggregateRoot, EntityRule, MessageCode, RuleIte
 from pragmatic_ddd.errors import BrokenRuleAggregateError, OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy import Repository
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork, SqlAlchemyUnitsOfWork
-from tests.adapters.sqlalchemy.databases import any_shop
-from tests.adapters.sqlalchemy.models import (
+from tests.support.sqlalchemy.databases import any_shop
+from tests.support.sqlalchemy.models import (
     Counter,
     Line,
     Order,
@@ -20,7 +20,7 @@ from tests.adapters.sqlalchemy.models import (
     line_table,
     order_table,
 )
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop"]
 

@@ -9,8 +9,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, WriteOnlyMapped, mapped_colu
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork, SqlAlchemyUnitsOfWork, Versioned
-from tests.adapters.sqlalchemy.models import PREFIX
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.models import PREFIX
+from tests.support.sqlalchemy.shop import Shop
 
 OWNED = "all, delete-orphan"
 

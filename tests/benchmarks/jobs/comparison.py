@@ -11,13 +11,13 @@ from pathlib import Path
 
 import attrs
 
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.jobs import storage
 from tests.benchmarks.jobs.contender import Handlers
 from tests.benchmarks.jobs.deployment import ROOT, Entry
 from tests.benchmarks.jobs.workloads import Rounds, after_pause, backlog, behind_bulk
 from tests.benchmarks.measurement import Measured
+from tests.support.costs.databases import BenchError
 
 _OURS = "pragmatic_ddd"
 _RELEASE = "release"

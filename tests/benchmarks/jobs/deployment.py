@@ -12,11 +12,11 @@ from pathlib import Path
 
 import attrs
 
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.jobs import usage
 from tests.benchmarks.jobs.call_log import CallLog
 from tests.benchmarks.jobs.contender import ORDINARY, WORKER, WRITER, Handlers, Setup
 from tests.benchmarks.jobs.storage import Storage
+from tests.support.costs.databases import BenchError
 from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[3]

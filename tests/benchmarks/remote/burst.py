@@ -17,12 +17,12 @@ from pragmatic_ddd.application.outbox import (
 )
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox, SqlAlchemyOutboxStore
-from tests.acceptance.brokers.topics import only
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn
 from tests.benchmarks.remote import shop
 from tests.benchmarks.remote.distance import distant_database, distant_rocketmq
 from tests.benchmarks.topics import SERIALIZER, bench_topic
+from tests.support.brokers.topics import only
 from tests.support.waiting import wait_for
 
 _THREADS = 5

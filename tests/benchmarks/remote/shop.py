@@ -9,8 +9,8 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd_app import Application, Versioned
-from tests.benchmarks.orders import OrderChanged
 from tests.benchmarks.subscribers import own_schema
+from tests.support.costs.orders import OrderChanged
 
 
 class Base(orm.DeclarativeBase):

@@ -14,14 +14,14 @@ from multiprocessing.connection import Connection
 
 import attrs
 
-from tests.acceptance.brokers.catalogue import broker
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.topics import bench_topic
 from tests.benchmarks.whole_path.phases import Load, Phases, Readings
-from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser, PostgresqlParser
 from tests.benchmarks.whole_path.server import cpu_seconds_of, temporary_database
 from tests.benchmarks.whole_path.services import Service, Setup
 from tests.benchmarks.whole_path.worker import LocalWorker, SeparateWorker, serve_worker
+from tests.support.brokers.catalogue import broker
+from tests.support.costs.databases import BenchError
+from tests.support.costs.proxy import CountingProxy, MysqlParser, PostgresqlParser
 
 _PARSERS = {"postgresql": PostgresqlParser, "mariadb": MysqlParser, "mysql": MysqlParser}
 _WEB_ROLES = "write"

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 import attrs
 import sqlalchemy as sa
 
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.measurement import percentile
 from tests.benchmarks.verification import Step, check_delivered
 from tests.benchmarks.whole_path.services import Effect, Service
 from tests.benchmarks.whole_path.worker import LocalWorker, SeparateWorker
+from tests.support.costs.databases import BenchError
 
 Readings = dict[str, float]
 

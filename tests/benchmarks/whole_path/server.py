@@ -9,9 +9,9 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
-from tests.benchmarks.databases import BenchError
 from tests.services.disposable import disposable
 from tests.support import servers
+from tests.support.costs.databases import BenchError
 
 _SESSIONS = """
 SELECT pid FROM pg_stat_activity WHERE datname = :name AND backend_type = 'client backend'

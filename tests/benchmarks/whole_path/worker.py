@@ -3,8 +3,8 @@
 from contextlib import suppress
 from multiprocessing.connection import Connection
 
-from tests.benchmarks.databases import BenchError
 from tests.benchmarks.whole_path.services import Handled, Service
+from tests.support.costs.databases import BenchError
 
 _START = "start"
 _STARTED = "started"

@@ -3,7 +3,7 @@ import sys
 
 import pytest
 
-from tests.docs.page import program
+from tests.support.page import program
 from tests.support.script import ROOT
 
 

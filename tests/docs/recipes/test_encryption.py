@@ -10,7 +10,7 @@ from sqlalchemy import orm
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_app import Application, DomainEvent, Retry, Router, enqueue
 from pragmatic_ddd_orjson import EventTypeRegistry
-from tests.adapters.console.visitor import visitor_of
+from tests.support.console_visitor import visitor_of
 from tests.support.waiting import wait_for
 
 _OLD_KEY = Fernet.generate_key().decode()

@@ -9,7 +9,7 @@ from pragmatic_ddd import IEventManager
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, SqlAlchemyUnitsOfWork
-from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser
+from tests.support.costs.proxy import CountingProxy, MysqlParser
 
 
 def print_round_trips(address):

@@ -2,7 +2,7 @@
 
 import importlib
 
-from tests.acceptance.brokers.broker import Broker
+from tests.support.brokers.broker import Broker
 
 #: In the order of reports.
 NAMES = ("rocketmq", "rocketmq_grpc", "kafka", "rabbitmq", "redis")
@@ -16,6 +16,6 @@ def broker(name: str) -> Broker:
     """
     if name not in NAMES:
         raise KeyError(name)
-    module = importlib.import_module(f"tests.acceptance.brokers.{name}")
+    module = importlib.import_module(f"tests.support.brokers.{name}")
     made: Broker = module.BROKER
     return made

@@ -10,9 +10,9 @@ from confluent_kafka.cimpl import NewTopic
 
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
 from pragmatic_ddd_kafka import KafkaConfig, KafkaEventManager
-from tests.acceptance.brokers.broker import Broker, Lane
-from tests.acceptance.brokers.topics import only
 from tests.support import servers
+from tests.support.brokers.broker import Broker, Lane
+from tests.support.brokers.topics import only
 
 _PARTITIONS = 8
 _PATIENCE_SECONDS = 30

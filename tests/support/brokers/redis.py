@@ -4,9 +4,9 @@ from types import MappingProxyType
 
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
 from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
-from tests.acceptance.brokers.broker import Broker, Lane
-from tests.acceptance.brokers.topics import only
 from tests.support import servers
+from tests.support.brokers.broker import Broker, Lane
+from tests.support.brokers.topics import only
 
 _PARTITIONS = 8
 

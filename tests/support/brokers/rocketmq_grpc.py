@@ -5,10 +5,10 @@ from types import MappingProxyType
 
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcConfig, RocketMqGrpcEventManager
-from tests.acceptance.brokers.broker import Broker, Lane
-from tests.acceptance.brokers.topics import only
 from tests.services.admin import MessageType, create_consumer_group, create_topic
 from tests.support import servers
+from tests.support.brokers.broker import Broker, Lane
+from tests.support.brokers.topics import only
 
 
 class RocketMqGrpc(Broker):

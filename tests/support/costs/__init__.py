@@ -1,0 +1,1 @@
+"""The database, application and counters with which tests and benchmarks measure costs."""

@@ -18,8 +18,8 @@ from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyUnitsOfWork,
 )
 from pragmatic_ddd_sqlalchemy.session.commit.writer import IEagerPath
-from tests.benchmarks.databases import BenchDatabase
-from tests.benchmarks.orders import OrderChanged, map_orders
+from tests.support.costs.databases import BenchDatabase
+from tests.support.costs.orders import OrderChanged, map_orders
 
 
 @attrs.frozen

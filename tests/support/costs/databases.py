@@ -11,8 +11,8 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_table
-from tests.benchmarks.orders import order_table
 from tests.support import servers
+from tests.support.costs.orders import order_table
 
 DATABASES = ("postgresql", "mariadb", "sqlite")
 

@@ -2,7 +2,7 @@
 
 import attrs
 
-from tests.benchmarks.databases import BenchDatabase
+from tests.support.costs.databases import BenchDatabase
 
 _HEADERS = (
     '{"correlation-id":"5f0c5f0e-7a50-4f3a-9a51-7f6bd1c0f9f3",'

@@ -1,0 +1,1 @@
+"""A service with durable subscribers, timers and a saga, and its fixtures."""

@@ -12,9 +12,9 @@ from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import GROUP, HOUR, TABLES, Base, an_app
-from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, finish
 from tests.support.databases import own_database
+from tests.support.durable.service import GROUP, HOUR, TABLES, Base, an_app
+from tests.support.durable.store_steps import SHIP, claim, events, finish
 
 
 @pytest.fixture(scope="module")

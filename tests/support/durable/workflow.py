@@ -8,7 +8,7 @@ from sqlalchemy import orm
 from pragmatic_ddd import AggregateRoot, DomainEvent, Saga, handles, starts_with
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,

@@ -1,0 +1,1 @@
+"""A small shop on each broker. Each module needs the client library of its broker."""

@@ -1,0 +1,1 @@
+"""Mapped aggregates, a shop that stores them, and fixtures for each database."""

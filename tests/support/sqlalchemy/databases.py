@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.adapters.sqlalchemy.shop import Shop, shop_on, sqlite_shop
 from tests.support.databases import EVERY_DATABASE
+from tests.support.sqlalchemy.shop import Shop, shop_on, sqlite_shop
 
 __all__ = ["EVERY_DATABASE", "any_shop", "shop"]
 

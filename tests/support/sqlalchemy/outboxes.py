@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.support import servers
 from tests.support.databases import (
     OutboxDatabase,
@@ -15,6 +14,7 @@ from tests.support.databases import (
     postgresql_engine,
     sqlite_engine,
 )
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
 
 
 def engine_of(name: str, folder: Path) -> sa.Engine:

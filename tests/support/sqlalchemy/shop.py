@@ -18,8 +18,8 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.models import Order, metadata, order_table, outbox_message
 from tests.support import servers
+from tests.support.sqlalchemy.models import Order, metadata, order_table, outbox_message
 
 
 @attrs.define

@@ -13,7 +13,7 @@ from pragmatic_ddd.ports import IEventMetrics, OutboxStatus
 from pragmatic_ddd.testing.faults import ScriptedPublisher, rejects
 from pragmatic_ddd_local import InMemoryEventManager, InMemoryOutboxStore
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.unit.application.outbox.builders import a_message, push, seconds, status
+from tests.support.outbox_builders import a_message, push, seconds, status
 
 # The backlog has a maintenance job of its own, which handles its errors.
 COUNTERS = IEventMetrics.__abstractmethods__ - {"backlog"}

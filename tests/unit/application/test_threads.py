@@ -14,7 +14,7 @@ import pytest
 
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp, join_all, start_thread
 from tests.support.forked import exit_codes, in_child
-from tests.unit.application.outbox.builders import DEADLINE
+from tests.support.outbox_builders import DEADLINE
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from pragmatic_ddd.application.threads import ReusedThreads, Task, WakeUp, start_task
-from tests.unit.application.outbox.builders import DEADLINE, eventually
+from tests.support.outbox_builders import DEADLINE, eventually
 
 _NAME = "reused-thread-of-this-test"
 

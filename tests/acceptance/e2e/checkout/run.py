@@ -19,8 +19,8 @@ import httpx
 import sqlalchemy as sa
 
 from pragmatic_ddd.domain import uuid7_text
-from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.checkout.audit import EXERCISED, TIMEOUT, VIOLATIONS, Plan, audit
+from tests.support.brokers.catalogue import broker
 from tests.support.databases import own_database
 from tests.support.script import ROOT
 

@@ -9,11 +9,11 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application
-from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.lifecycle import audit, model
 from tests.acceptance.e2e.lifecycle.commands import Command
 from tests.acceptance.e2e.lifecycle.deployment import Deployment
 from tests.acceptance.e2e.lifecycle.traffic import Traffic
+from tests.support.brokers.catalogue import broker
 from tests.support.databases import own_database
 
 _SHORT_TIMEOUT_SECONDS = 20

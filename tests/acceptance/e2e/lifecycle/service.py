@@ -10,9 +10,9 @@ from sqlalchemy import orm
 from pragmatic_ddd import Saga, handles, starts_with
 from pragmatic_ddd_app import Application, Retry, RetryLater
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests.acceptance.brokers.catalogue import broker
-from tests.acceptance.brokers.topics import group_of
 from tests.acceptance.e2e.lifecycle import model
+from tests.support.brokers.catalogue import broker
+from tests.support.brokers.topics import group_of
 
 _RELEASE = model.Release.from_environment()
 

@@ -4,11 +4,11 @@ import json
 import time
 from collections.abc import Callable
 
-from tests.acceptance.brokers.topics import group_of
 from tests.acceptance.e2e.lifecycle import audit
 from tests.acceptance.e2e.lifecycle.commands import Command
 from tests.acceptance.e2e.lifecycle.scenario import Scenario, url_of
 from tests.support import servers
+from tests.support.brokers.topics import group_of
 
 _CAUGHT_UP_SECONDS = 10
 _REMOVAL_WAIT_SECONDS = 30

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
-from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.web.audit import VIOLATIONS, audit
 from tests.acceptance.e2e.web.clients import Clients
 from tests.acceptance.e2e.web.server import STORED, journal
+from tests.support.brokers.catalogue import broker
 from tests.support.databases import own_database
 from tests.support.script import ROOT
 

@@ -14,13 +14,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.acceptance.brokers.catalogue import broker
-from tests.acceptance.brokers.topics import group_of
 from tests.acceptance.faults.children import Child
 from tests.acceptance.faults.durable.run import Run
 from tests.acceptance.faults.durable.scenarios import SCENARIOS, WITH_PLAIN_CONSTRUCTOR
 from tests.acceptance.faults.durable.verdict import VIOLATIONS
 from tests.acceptance.faults.durable.worker import Worker
+from tests.support.brokers.catalogue import broker
+from tests.support.brokers.topics import group_of
 from tests.support.databases import own_database
 
 DATABASES = ("postgresql", "mariadb", "sqlite")

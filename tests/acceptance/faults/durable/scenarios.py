@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator
 
 from pragmatic_ddd.errors import SubscriptionError
-from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.faults.durable.bulks import bulks
 from tests.acceptance.faults.durable.mixed_releases import mixed_releases
 from tests.acceptance.faults.durable.run import Run
@@ -16,6 +15,7 @@ from tests.acceptance.faults.durable.shop import TABLES
 from tests.acceptance.faults.durable.verdict import Call
 from tests.acceptance.faults.durable.worker import ADDED, FAILING, LEASE_SECONDS, POISON
 from tests.acceptance.faults.failpoints import Trap
+from tests.support.brokers.catalogue import broker
 
 _KILL_POINTS = (
     *("before_store_commit", "after_store_commit", "before_ack", "after_claim"),

@@ -27,11 +27,11 @@ from pragmatic_ddd_app import Application, Retry
 from pragmatic_ddd_app.runtime.copier import Copier
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.acceptance.brokers.catalogue import broker
-from tests.acceptance.brokers.topics import group_of
 from tests.acceptance.faults.durable import shop
 from tests.acceptance.faults.durable.verdict import DELAY_SECONDS, Call
 from tests.acceptance.faults.failpoints import Failpoints, Trap
+from tests.support.brokers.catalogue import broker
+from tests.support.brokers.topics import group_of
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import wait_for
 
@@ -55,7 +55,7 @@ class Worker:
     """The configuration of one process.
 
     Attributes:
-        broker: A name from ``tests/acceptance/brokers``, or ``None``.
+        broker: A name from ``tests/support/brokers``, or ``None``.
         release: ``old`` has the subscriber ``retired``, and ``new`` has those in ``ADDED``.
         is_plain: Whether it uses the plain constructor instead of ``Application.service``.
         is_gated: Whether it connects through a gate or, on SQLite, waits briefly for a lock.

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.faults.durable.part import DATABASES, LOCAL, STYLES, Case, run_in_processes
 from tests.acceptance.faults.failpoints import Trap
 from tests.acceptance.faults.rebuild.processes import FAILPOINTS
 from tests.acceptance.faults.rebuild.run import COUNTS, VIOLATIONS, Run
 from tests.acceptance.faults.rebuild.service import Service
+from tests.support.brokers.catalogue import broker
 from tests.support.databases import own_database
 
 BROKERS = ("rocketmq", LOCAL)

@@ -12,9 +12,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests.acceptance.brokers.catalogue import broker
-from tests.acceptance.brokers.topics import group_of
 from tests.acceptance.faults.durable.worker import async_url
+from tests.support.brokers.catalogue import broker
+from tests.support.brokers.topics import group_of
 
 READ_MODEL = "report"
 BYSTANDER = "mail"

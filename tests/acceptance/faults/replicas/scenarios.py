@@ -7,7 +7,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.faults.durable.part import LOCAL, Case
 from tests.acceptance.faults.replicas.broker_run import BrokerRun
 from tests.acceptance.faults.replicas.local_run import LocalRun
@@ -17,6 +16,7 @@ from tests.services import service as servers
 from tests.services.mariadb_replica import ReplicatedMariaDb, replicated_mariadb
 from tests.services.postgresql_standby import ReplicatedPostgreSql, replicated_postgresql
 from tests.services.rocketmq_controller import ReplicatedRocketMq, replicated_rocketmq
+from tests.support.brokers.catalogue import broker
 from tests.support.databases import own_database
 
 Scenario = Callable[[Case, Path, ExitStack], dict[str, Any]]

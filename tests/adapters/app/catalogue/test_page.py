@@ -1,7 +1,7 @@
 """The console's catalogue page."""
 
 from tests.adapters.app.catalogue.shop import ODD_NAME, OpaqueSerializer, shop
-from tests.adapters.console.visitor import text_of, visitor_of
+from tests.support.console_visitor import text_of, visitor_of
 
 
 def test_the_page_shows_fields_topics_subscribers_and_sagas_as_text():

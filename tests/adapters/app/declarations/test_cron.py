@@ -7,7 +7,7 @@ import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
 from tests.adapters.app.declarations.test_recurring import run, step
-from tests.adapters.sqlalchemy.durable.service import timer_rows
+from tests.support.durable.service import timer_rows
 
 
 @pytest.mark.parametrize(

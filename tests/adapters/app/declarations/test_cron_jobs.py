@@ -12,7 +12,8 @@ from pragmatic_ddd_app import Job, Retry, Router, enqueue
 from pragmatic_ddd_pytest import OutboxTester
 from tests.adapters.orjson.test_job_payloads import NAIVE, Changes, Update
 from tests.adapters.sqlalchemy.deliveries.test_option_pairs import DEPENDENCY, OPTIONS
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.broker_suites.durable_brokers import Service
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     Note,
@@ -25,7 +26,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     states,
     timer_rows,
 )
-from tests.broker_suites.durable_brokers import Service
 from tests.support.waiting import eventually
 
 ONCE = Retry(attempts=1)

@@ -12,7 +12,7 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_local import InMemoryEventManager
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     Echo,

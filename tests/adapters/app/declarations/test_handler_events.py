@@ -6,7 +6,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import EventSerializationError, EventTypeError
 from pragmatic_ddd_app import Application, DomainEvent, Job, Router
 from pragmatic_ddd_app.catalogue.model import catalogue_of
-from tests.adapters.sqlalchemy.durable.workflow import Begun, TimedOut, Trip
+from tests.support.durable.workflow import Begun, TimedOut, Trip
 
 
 class Paid(DomainEvent, name="named.paid"):

@@ -9,14 +9,14 @@ import pytest
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     Step,
     an_app,
     on_every_database,
     plain_app,
     timer_rows,
 )
-from tests.adapters.sqlalchemy.durable.workflow import Moved, fire, outbox_events
+from tests.support.durable.workflow import Moved, fire, outbox_events
 from tests.support.waiting import eventually
 
 

@@ -4,7 +4,7 @@ import punq
 import pytest
 
 from pragmatic_ddd_app import Application, DomainEvent, Router
-from tests.adapters.sqlalchemy.durable.service import Base
+from tests.support.durable.service import Base
 
 
 class Greeted(DomainEvent, name="doctor.greeted"):

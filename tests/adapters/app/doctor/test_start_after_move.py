@@ -8,14 +8,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests.adapters.sqlalchemy.durable.service import (
-    GROUP,
-    PLAIN_GROUP,
-    Step,
-    an_app,
-    on_postgresql,
-    plain_app,
-)
 from tests.adapters.sqlalchemy.operations.moving.test_moves import (
     BROKER,
     RENAME,
@@ -24,6 +16,14 @@ from tests.adapters.sqlalchemy.operations.moving.test_moves import (
     release,
     slow_on_servers,
     store_of,
+)
+from tests.support.durable.service import (
+    GROUP,
+    PLAIN_GROUP,
+    Step,
+    an_app,
+    on_postgresql,
+    plain_app,
 )
 
 __all__ = ["cli", "command", "release", "store_of"]

@@ -13,7 +13,7 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import IUnitOfWork
 from pragmatic_ddd_app import Retry, Router
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, Versioned, inbox_table
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     MILLISECOND,
     PATIENCE,
     Base,

@@ -10,7 +10,7 @@ import pytest
 
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app import Retry
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     Echo,
     Step,

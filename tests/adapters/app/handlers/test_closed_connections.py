@@ -8,7 +8,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     Echo,
     Note,
     Step,

@@ -19,7 +19,8 @@ from tests.adapters.app.handlers.test_allow_commit import (
     has_finished,
     last_error,
 )
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import (
     HOUR,
     Note,
     Step,
@@ -31,7 +32,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
     states,
 )
-from tests.support.databases import EVERY_DATABASE
 from tests.support.waiting import eventually
 
 on_mariadb = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)

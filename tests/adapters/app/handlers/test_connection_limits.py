@@ -17,7 +17,8 @@ from pragmatic_ddd_sqlalchemy.connections import shortages, shrinking_pool
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import is_too_many_connections
 from pragmatic_ddd_sqlalchemy.store import listener
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.test_errors_drivers import run
+from tests.support.durable.service import (
     PATIENCE,
     Note,
     Step,
@@ -28,7 +29,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     states,
 )
-from tests.adapters.sqlalchemy.test_errors_drivers import run
 from tests.support.waiting import eventually, holds
 
 CREATE_USER = {

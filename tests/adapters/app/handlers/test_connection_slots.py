@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd_app.handlers.connection_slots import ConnectionSlots
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     PATIENCE,
     Echo,
     Note,

@@ -15,7 +15,8 @@ from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import revoked_token
 from tests.adapters.app.handlers.test_allow_commit import ASYNC_DRIVERS, last_error
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,
@@ -32,8 +33,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, request_for
-from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.store_steps import claim, drain, events, request_for
 from tests.support.waiting import eventually
 
 DONE = ("DONE", 0)

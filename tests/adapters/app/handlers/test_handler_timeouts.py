@@ -15,7 +15,7 @@ from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.errors import HandlerTimeoutError, SubscriptionError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_local import CountingMetrics
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     PATIENCE,

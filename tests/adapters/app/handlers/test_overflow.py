@@ -6,7 +6,7 @@ import pytest
 
 from pragmatic_ddd_app.handlers.connection_slots import ConnectionSlots
 from pragmatic_ddd_app.handlers.overflow import OverflowCounter
-from tests.adapters.sqlalchemy.durable.service import on_postgresql
+from tests.support.durable.service import on_postgresql
 from tests.support.warning_codes import warning_codes
 
 

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.ports import IUnitOfWork
 from pragmatic_ddd_app import MessageContext, Retry
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     MILLISECOND,
     PATIENCE,
     TABLES,

@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Router
 from pragmatic_ddd_cli import main, run
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Step,
@@ -20,7 +20,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.workflow import Begun, a_saga_app, idle, logs, make_due, send
+from tests.support.durable.workflow import Begun, a_saga_app, idle, logs, make_due, send
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 

@@ -12,7 +12,8 @@ from pragmatic_ddd_app import Job, Router, enqueue
 from pragmatic_ddd_sqlalchemy.durable.group import Group
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from tests.adapters.app.test_jobs import Write, commit, writing_router
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support import servers
+from tests.support.durable.service import (
     PATIENCE,
     TABLES,
     Step,
@@ -24,8 +25,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     plain_app,
     rows,
 )
-from tests.adapters.sqlalchemy.statements import statements_of
-from tests.support import servers
+from tests.support.sqlalchemy.statements import statements_of
 
 _SUBSCRIPTIONS = "SELECT subscriber, event_type, is_paused FROM durable_subscription ORDER BY 1, 2"
 

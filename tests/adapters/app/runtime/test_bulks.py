@@ -15,7 +15,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations.doctor.row_checks import unclaimed_rows
 from pragmatic_ddd_sqlalchemy.store import head_start
 from tests.adapters.app.wiring.test_capabilities import Proxy
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     PATIENCE,

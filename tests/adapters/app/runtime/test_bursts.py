@@ -18,7 +18,7 @@ from pragmatic_ddd.ports import PublishPath
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, make_sqlite_safe, outbox_table
 from tests.adapters.app.runtime.test_bulks import HeldBroker, bulk, commit, eager_of
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     Step,

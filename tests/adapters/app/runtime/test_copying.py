@@ -13,7 +13,7 @@ from pragmatic_ddd_app import enqueue
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.test_jobs import Write, commit, writing_router
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     PATIENCE,

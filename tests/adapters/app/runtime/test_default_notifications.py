@@ -25,7 +25,8 @@ from pragmatic_ddd_sqlalchemy.backends.postgresql.notifications import (
     channel_of,
 )
 from pragmatic_ddd_sqlalchemy.store import listener, notifications
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.services.disposable import disposable
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     Step,
@@ -36,7 +37,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.services.disposable import disposable
 from tests.support.script import needs_fork, run_program
 from tests.support.waiting import eventually, holds
 

@@ -14,7 +14,9 @@ from pragmatic_ddd_app import Application, Job, Router, enqueue
 from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support import servers
+from tests.support.databases import start_in_wal_mode, user_with
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,
@@ -23,8 +25,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_postgresql,
     rows,
 )
-from tests.support import servers
-from tests.support.databases import start_in_wal_mode, user_with
 from tests.support.waiting import eventually
 
 _URLS = {"redis": servers.redis_url(), "rocketmq": f"rocketmq://{servers.rocketmq_name_server()}"}

@@ -173,7 +173,7 @@ def test_rabbitmq_consumers_are_not_ready_during_an_outage(engine):
 
 @pytest.mark.service("kafka")
 def test_a_kafka_consumer_is_not_live_after_a_fatal_error(engine):
-    from tests.adapters.kafka.shop import Topics, unique
+    from tests.support.shops.kafka import Topics, unique
 
     name, broker = unique("health"), f"kafka://{servers.kafka_bootstrap()}"
     Topics(servers.kafka_bootstrap()).create(name, f"{name}-dead-letter")

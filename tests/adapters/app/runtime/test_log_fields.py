@@ -12,8 +12,8 @@ import redis
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application, Job, Retry, Router, enqueue
-from tests.adapters.sqlalchemy.durable.service import Step, publish
 from tests.support import servers
+from tests.support.durable.service import Step, publish
 from tests.support.script import ROOT
 from tests.support.waiting import eventually
 

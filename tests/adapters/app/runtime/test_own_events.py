@@ -7,9 +7,9 @@ import pytest
 
 from pragmatic_ddd.application.durable.intake import Intake
 from tests.adapters.app.shop import Order, Paid, an_app, database
-from tests.adapters.rocketmq.shop import unique
 from tests.support import servers
 from tests.support.databases import EVERY_DATABASE
+from tests.support.shops.rocketmq import unique
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rocketmq")

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_app import RateLimit
 from pragmatic_ddd_app.runtime import lifecycle
 from pragmatic_ddd_relay import RelayService
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     Echo,
     Step,

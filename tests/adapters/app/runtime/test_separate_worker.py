@@ -14,7 +14,7 @@ from pragmatic_ddd.application import polling
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.application.outbox.relay.loop import RelayPace
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     Echo,

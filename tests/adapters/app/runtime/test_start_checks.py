@@ -6,7 +6,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_table
-from tests.adapters.sqlalchemy.durable.service import an_app, on_postgresql
+from tests.support.durable.service import an_app, on_postgresql
 
 
 @on_postgresql

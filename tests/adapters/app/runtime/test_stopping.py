@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from pragmatic_ddd_app import Retry
-from tests.adapters.sqlalchemy.durable.service import Step, an_app, publish, rows, states
 from tests.support.child import started
+from tests.support.durable.service import Step, an_app, publish, rows, states
 from tests.support.script import run_program
 from tests.support.waiting import eventually
 

@@ -23,7 +23,7 @@ from pragmatic_ddd_app import Retry
 from pragmatic_ddd_app.runtime import waiting
 from pragmatic_ddd_sqlalchemy.operations import event_progress
 from pragmatic_ddd_sqlalchemy.operations.event_progress import EventProgress
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,
@@ -37,7 +37,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     plain_app,
     record,
 )
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.workflow import (
     Begun,
     Moved,
     Noticed,

@@ -15,9 +15,9 @@ from pragmatic_ddd_app import Application, Retry, RetryLater
 from pragmatic_ddd_app.runtime.start_log import log_start
 from pragmatic_ddd_cli import main
 from pragmatic_ddd_cli.terminal import set_up_logging
-from tests.adapters.sqlalchemy.durable.fixtures import database, database_named, new_engine
-from tests.adapters.sqlalchemy.durable.service import HOUR, Note, Step, an_app, publish, rows
-from tests.adapters.sqlalchemy.durable.workflow import idle
+from tests.support.durable.fixtures import database, database_named, new_engine
+from tests.support.durable.service import HOUR, Note, Step, an_app, publish, rows
+from tests.support.durable.workflow import idle
 from tests.support.script import ROOT
 from tests.support.waiting import eventually
 

@@ -21,7 +21,7 @@ from pragmatic_ddd_app.service_options import ServiceOptions
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.connections.engine import accept_unprepared_sqlite
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     EVERY_DATABASE,
     HOUR,
     PATIENCE,

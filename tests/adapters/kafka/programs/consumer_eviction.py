@@ -5,7 +5,7 @@ import sys
 import threading
 import time
 
-from tests.adapters.kafka.shop import OrderPaid, an_event_manager
+from tests.support.shops.kafka import OrderPaid, an_event_manager
 
 
 def member(topic, group, servers, session_timeout):

@@ -6,8 +6,8 @@ import signal
 import sys
 
 from pragmatic_ddd.errors import BrokerUnavailableError
-from tests.adapters.kafka.shop import OrderPaid, a_stored_event, an_event_manager, unique
 from tests.support.forked import exit_codes, in_child
+from tests.support.shops.kafka import OrderPaid, a_stored_event, an_event_manager, unique
 
 
 def publish_in_a_forked_child(topic):

@@ -8,14 +8,14 @@ import time
 
 from pragmatic_ddd.errors import BrokerUnavailableError, InfrastructureError
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager
-from tests.adapters.rabbitmq.shop import (
+from tests.support.forked import exit_codes, in_child
+from tests.support.shops.rabbitmq import (
     OrderPaid,
     a_stored_event,
     an_event_manager,
     an_order_paid,
     stored,
 )
-from tests.support.forked import exit_codes, in_child
 
 exchange = os.environ["EXCHANGE"]
 group = os.environ["GROUP"]

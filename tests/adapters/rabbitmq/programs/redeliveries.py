@@ -5,7 +5,7 @@ import os
 import signal
 import threading
 
-from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager
+from tests.support.shops.rabbitmq import OrderPaid, an_event_manager
 
 
 def crash_on_poison():

@@ -1,8 +1,8 @@
 """The programs of ``test_event_manager.py``."""
 
 from pragmatic_ddd.errors import BrokerUnavailableError
-from tests.adapters.redis.shop import a_stored_event, an_event_manager, unique
 from tests.support.forked import exit_codes, in_child
+from tests.support.shops.redis import a_stored_event, an_event_manager, unique
 
 
 def publish_in_forked_children():

@@ -11,10 +11,10 @@ from pragmatic_ddd_rocketmq_remoting.connection import request
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, wait_for
-from tests.adapters.rocketmq.shop import an_event_manager, unique
 from tests.services.port import HOST
 from tests.services.rocketmq import VERSION_4
 from tests.services.rocketmq_cluster import acl_settings, disposable_cluster
+from tests.support.shops.rocketmq import an_event_manager, unique
 
 pytestmark = MARKS
 

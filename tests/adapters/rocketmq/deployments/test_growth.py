@@ -8,10 +8,10 @@ import pytest
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
 from tests.adapters.rocketmq.deployments.test_version_4 import Base, Order, an_application
 from tests.adapters.rocketmq.earlier_events import queues, wait_until_stored
-from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager
 from tests.services.admin import MessageType, update_topic
 from tests.services.rocketmq import VERSION, VERSION_4
 from tests.services.rocketmq_cluster import disposable_cluster
+from tests.support.shops.rocketmq import OrderPaid, an_event_manager
 
 pytestmark = MARKS
 

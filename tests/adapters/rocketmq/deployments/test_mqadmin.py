@@ -7,9 +7,9 @@ import time
 import pytest
 
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
-from tests.adapters.rocketmq.shop import OrderPaid
 from tests.services.rocketmq import VERSION, VERSION_4
 from tests.services.rocketmq_cluster import disposable_cluster
+from tests.support.shops.rocketmq import OrderPaid
 
 pytestmark = MARKS
 

@@ -7,11 +7,11 @@ from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError, Even
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
 from tests.adapters.rocketmq.deployments.group import MARKS, wait_for
-from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager
 from tests.services import remoting
 from tests.services.rocketmq import VERSION
 from tests.services.rocketmq_cluster import disposable_cluster
 from tests.services.rocketmq_controller import replicated_rocketmq
+from tests.support.shops.rocketmq import a_stored_event, an_event_manager
 
 pytestmark = MARKS
 

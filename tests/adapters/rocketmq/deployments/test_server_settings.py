@@ -6,10 +6,10 @@ import pytest
 
 from pragmatic_ddd_rocketmq_remoting.protocol import decode_response
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, wait_for
-from tests.adapters.rocketmq.shop import OrderPlaced
 from tests.services import remoting
 from tests.services.rocketmq import VERSION, VERSION_4
 from tests.services.rocketmq_cluster import disposable_cluster
+from tests.support.shops.rocketmq import OrderPlaced
 
 pytestmark = MARKS
 

@@ -9,9 +9,9 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_rocketmq.pull.source import PullSource
 from pragmatic_ddd_sqlalchemy import Versioned
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
-from tests.adapters.rocketmq.shop import OrderPaid
 from tests.services.rocketmq import VERSION_4
 from tests.services.rocketmq_cluster import disposable_cluster
+from tests.support.shops.rocketmq import OrderPaid
 
 pytestmark = MARKS
 

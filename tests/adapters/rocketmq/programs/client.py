@@ -5,7 +5,7 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
-from tests.adapters.rocketmq.shop import a_config, a_library, name_servers
+from tests.support.shops.rocketmq import a_config, a_library, name_servers
 
 
 def load_a_file():

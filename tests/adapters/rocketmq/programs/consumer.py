@@ -15,7 +15,7 @@ from pragmatic_ddd_rocketmq import consumer as consumer_module
 from pragmatic_ddd_rocketmq.consumer import NativeConsumer
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq.topology import NameServers
-from tests.adapters.rocketmq.shop import (
+from tests.support.shops.rocketmq import (
     a_library,
     a_message,
     an_event_manager,

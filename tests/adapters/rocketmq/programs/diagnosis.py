@@ -1,6 +1,6 @@
 """The programs of ``test_diagnosis.py``."""
 
-from tests.adapters.rocketmq.shop import an_event_manager
+from tests.support.shops.rocketmq import an_event_manager
 
 
 def diagnose_without_a_library():

@@ -3,7 +3,7 @@
 import logging
 import sys
 
-from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager
+from tests.support.shops.rocketmq import OrderPaid, an_event_manager
 
 
 def consume(topic, group, name_server):

@@ -2,7 +2,7 @@
 
 import sys
 
-from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager
+from tests.support.shops.rocketmq import OrderPaid, an_event_manager
 
 
 def consume(topic, client, group):

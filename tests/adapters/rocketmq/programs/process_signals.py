@@ -9,7 +9,7 @@ from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
 from pragmatic_ddd_rocketmq import process
 from pragmatic_ddd_rocketmq.process import HelperThread
 from pragmatic_ddd_rocketmq.producer import NativeProducer
-from tests.adapters.rocketmq.shop import (
+from tests.support.shops.rocketmq import (
     a_library,
     a_message,
     a_stored_event,

@@ -8,7 +8,11 @@ from pathlib import Path
 
 from pragmatic_ddd_rocketmq.client import load_native_library
 from pragmatic_ddd_rocketmq.producer import NativeProducer
-from tests.adapters.rocketmq.shop import (
+from tests.services import remoting
+from tests.services.admin import create_topic
+from tests.services.remoting import RequestCode
+from tests.services.rocketmq import broker_port
+from tests.support.shops.rocketmq import (
     a_config,
     a_library,
     a_message,
@@ -16,10 +20,6 @@ from tests.adapters.rocketmq.shop import (
     unique,
     warm_up,
 )
-from tests.services import remoting
-from tests.services.admin import create_topic
-from tests.services.remoting import RequestCode
-from tests.services.rocketmq import broker_port
 
 
 def count_threads():

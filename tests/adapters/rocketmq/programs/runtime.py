@@ -5,7 +5,7 @@ import time
 from datetime import timedelta
 
 from pragmatic_ddd_rocketmq import leave_process
-from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager, unique, warm_up
+from tests.support.shops.rocketmq import OrderPaid, an_event_manager, unique, warm_up
 
 
 def use_two_log_folders(folder):

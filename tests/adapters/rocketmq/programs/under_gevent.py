@@ -8,7 +8,7 @@ gevent.monkey.patch_all()
 import time
 
 from pragmatic_ddd_rocketmq import leave_process
-from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager, unique, warm_up
+from tests.support.shops.rocketmq import OrderPaid, an_event_manager, unique, warm_up
 
 
 def publish_and_consume(topic, client):

@@ -8,10 +8,10 @@ from contextlib import ExitStack
 from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, decode_json
 from pragmatic_ddd_rocketmq_remoting.queues import queues_of
-from tests.adapters.rocketmq.shop import OrderPaid, a_config, an_event_manager, unique
 from tests.adapters.rocketmq.stand_in import renaming_name_server
 from tests.services.admin import create_topic
 from tests.services.rocketmq import broker_port, name_server_port
+from tests.support.shops.rocketmq import OrderPaid, a_config, an_event_manager, unique
 from tests.support.waiting import holds
 
 PATIENCE = dt.timedelta(seconds=40)  # less than the lifetime of a lock

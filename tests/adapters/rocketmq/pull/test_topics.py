@@ -3,9 +3,9 @@
 import pytest
 
 from tests.adapters.rocketmq.pull.group import Handler, eventually
-from tests.adapters.rocketmq.shop import unique
 from tests.services.admin import create_topic
 from tests.services.rocketmq import name_server_port
+from tests.support.shops.rocketmq import unique
 from tests.support.tcp_gate import TcpGate
 
 pytestmark = pytest.mark.service("rocketmq-broker")

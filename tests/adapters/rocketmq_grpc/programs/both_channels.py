@@ -2,7 +2,7 @@
 
 import json
 
-from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager, warm_up
+from tests.support.shops.rocketmq import a_stored_event, an_event_manager, warm_up
 
 
 def publish(topic, prefix, numbers, aggregates, padding, event_type):  # noqa: PLR0917  # a program has no keywords

@@ -49,7 +49,7 @@ def start_with_both_clients(folder):
 
     sys.path.insert(0, folder)
     from pragmatic_ddd_rocketmq_grpc import GrpcClientError
-    from tests.adapters.rocketmq_grpc.shop import an_event_manager
+    from tests.support.shops.rocketmq_grpc import an_event_manager
 
     try:
         an_event_manager("events").start()

@@ -4,7 +4,7 @@ import os
 import signal
 import threading
 
-from tests.adapters.rocketmq_grpc.shop import OrderPaid, an_event_manager
+from tests.support.shops.rocketmq_grpc import OrderPaid, an_event_manager
 
 
 def block_on_the_third_event(topic, group, settings):

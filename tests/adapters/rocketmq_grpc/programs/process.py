@@ -9,7 +9,7 @@ import time
 
 from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcStartError
-from tests.adapters.rocketmq_grpc.shop import (
+from tests.support.shops.rocketmq_grpc import (
     OrderPaid,
     a_connection,
     a_stored_event,

@@ -5,6 +5,6 @@ def start_under_gevent():
     from gevent import monkey
 
     monkey.patch_all()
-    from tests.adapters.rocketmq_grpc.shop import an_event_manager
+    from tests.support.shops.rocketmq_grpc import an_event_manager
 
     an_event_manager("events").start()

@@ -20,8 +20,8 @@ from pragmatic_ddd_sqlalchemy import (
     ValueObjectType,
 )
 from tests.adapters.sqlalchemy.column_types.columns import ColumnOfType, column_of
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.sequences import engine_of
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
 
 OFTEN = settings(
     max_examples=25,

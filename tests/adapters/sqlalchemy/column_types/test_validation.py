@@ -27,8 +27,8 @@ from pragmatic_ddd_sqlalchemy import (
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError, translated
 from pragmatic_ddd_sqlalchemy.tables import dialect_named
 from tests.adapters.sqlalchemy.column_types.columns import ColumnOfType, column_of
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.sequences import engine_of
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
 
 
 class Status(enum.Enum):

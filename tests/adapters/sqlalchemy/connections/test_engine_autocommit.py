@@ -9,8 +9,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations
-from tests.adapters.sqlalchemy.models import Happened, Order, order_table
-from tests.adapters.sqlalchemy.shop import Shop, shop_on
+from tests.support.sqlalchemy.models import Happened, Order, order_table
+from tests.support.sqlalchemy.shop import Shop, shop_on
 
 SERVERS = [
     pytest.param(name, marks=pytest.mark.service(name)) for name in ("postgresql", "mariadb")

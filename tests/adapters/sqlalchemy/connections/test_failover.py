@@ -31,7 +31,7 @@ from tests.support.databases import (
     postgresql_engine,
     sqlite_engine,
 )
-from tests.unit.application.outbox.builders import eventually, seconds
+from tests.support.outbox_builders import eventually, seconds
 
 _FORBIDDING = {
     "postgresql": "SET default_transaction_read_only = on",

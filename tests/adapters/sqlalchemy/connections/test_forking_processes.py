@@ -16,7 +16,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox import OutboxRelay
 from tests.adapters.sqlalchemy.connections.process_shop import FileBroker
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
@@ -24,8 +23,9 @@ from tests.support.databases import (
     postgresql_engine,
     sqlite_engine,
 )
+from tests.support.outbox_builders import eventually
 from tests.support.script import needs_fork, run_program
-from tests.unit.application.outbox.builders import eventually
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
 
 pytestmark = pytest.mark.extended
 

@@ -15,7 +15,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.backends.postgresql import server as postgresql_server
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from tests.support.databases import outbox_database, postgresql_engine
-from tests.unit.application.outbox.builders import a_message, eventually, seconds
+from tests.support.outbox_builders import a_message, eventually, seconds
 
 pytestmark = pytest.mark.service("postgresql")
 

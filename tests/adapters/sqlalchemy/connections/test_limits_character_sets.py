@@ -12,7 +12,6 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, faile
 from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_sqlalchemy import validate_schema
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.outboxes import mariadb_engine_speaking, set_on_connect
 from tests.support import servers
 from tests.support.databases import (
     OutboxDatabase,
@@ -21,6 +20,7 @@ from tests.support.databases import (
     outbox_database,
     postgresql_engine,
 )
+from tests.support.sqlalchemy.outboxes import mariadb_engine_speaking, set_on_connect
 
 _WIDE = "\N{GRINNING FACE} \U00020000 \N{LATIN SMALL LETTER E WITH ACUTE}"
 _PAYLOAD = f'{{"text":"{_WIDE}"}}'.encode()

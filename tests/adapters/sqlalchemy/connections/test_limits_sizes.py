@@ -11,12 +11,12 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, failed
 from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.rows import batches
-from tests.adapters.sqlalchemy.outboxes import (
+from tests.support.databases import OutboxDatabase, mariadb_engine, outbox_database
+from tests.support.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     lax_mariadb_engine,
     stored_bytes,
 )
-from tests.support.databases import OutboxDatabase, mariadb_engine, outbox_database
 
 SIZES = (65_535, 65_536, 1_000_000)
 

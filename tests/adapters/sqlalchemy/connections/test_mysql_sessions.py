@@ -24,8 +24,8 @@ from pragmatic_ddd_sqlalchemy.connections import store_pool
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support.databases import mariadb_engine, outbox_database
+from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("mariadb")

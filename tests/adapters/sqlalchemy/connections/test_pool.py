@@ -30,7 +30,7 @@ from tests.support.databases import (
     outbox_database,
     postgresql_engine,
 )
-from tests.unit.application.outbox.builders import eventually, push, seconds
+from tests.support.outbox_builders import eventually, push, seconds
 
 
 @pytest.mark.service("postgresql")

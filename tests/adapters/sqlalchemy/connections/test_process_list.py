@@ -10,8 +10,8 @@ from pragmatic_ddd_sqlalchemy.connections.timeouts import (
     InterruptibleConnections,
     SessionState,
 )
-from tests.adapters.sqlalchemy.durable.service import rows
 from tests.support.databases import mariadb_engine, outbox_database
+from tests.support.durable.service import rows
 from tests.support.waiting import eventually
 
 

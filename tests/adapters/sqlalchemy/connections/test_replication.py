@@ -37,13 +37,13 @@ from pragmatic_ddd_sqlalchemy.operations import DatabaseChecks
 from pragmatic_ddd_sqlalchemy.operations.doctor import server_checks
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
-from tests.adapters.sqlalchemy import models
-from tests.adapters.sqlalchemy.durable.service import HOUR
-from tests.adapters.sqlalchemy.durable.store_steps import SHIP, events
-from tests.adapters.sqlalchemy.models import Order, OrderPaid
-from tests.adapters.sqlalchemy.shop import Shop
 from tests.services.disposable import disposable
-from tests.unit.application.outbox.builders import eventually
+from tests.support.durable.service import HOUR
+from tests.support.durable.store_steps import SHIP, events
+from tests.support.outbox_builders import eventually
+from tests.support.sqlalchemy import models
+from tests.support.sqlalchemy.models import Order, OrderPaid
+from tests.support.sqlalchemy.shop import Shop
 
 on_postgresql = pytest.mark.service("postgresql")
 

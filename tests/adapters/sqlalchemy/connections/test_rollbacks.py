@@ -13,9 +13,9 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import OutboxStoreError
-from tests.adapters.sqlalchemy.databases import shop
-from tests.adapters.sqlalchemy.models import Order, line_table, order_table
-from tests.adapters.sqlalchemy.shop import Shop, shop_on
+from tests.support.sqlalchemy.databases import shop
+from tests.support.sqlalchemy.models import Order, line_table, order_table
+from tests.support.sqlalchemy.shop import Shop, shop_on
 
 __all__ = ["shop"]
 

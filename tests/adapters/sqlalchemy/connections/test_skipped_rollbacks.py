@@ -6,7 +6,7 @@ from sqlalchemy.engine.default import DefaultDialect
 
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, Note, notes, on_every_database
+from tests.support.durable.service import HOUR, TABLES, Note, notes, on_every_database
 
 
 @pytest.mark.skipif(

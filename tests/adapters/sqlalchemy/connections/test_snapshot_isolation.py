@@ -4,8 +4,9 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import Job, Router, enqueue
-from tests.adapters.sqlalchemy.durable.service import HOUR, Note, change, rows
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import HOUR, Note, change, rows
+from tests.support.durable.workflow import (
     Moved,
     Parcel,
     Trip,
@@ -17,7 +18,6 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     send,
     timer_names,
 )
-from tests.support.databases import EVERY_DATABASE
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

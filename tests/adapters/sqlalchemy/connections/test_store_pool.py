@@ -15,7 +15,7 @@ from pragmatic_ddd_sqlalchemy.connections import shrinking_pool, store_pool
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import sleep
 from tests.support import servers
-from tests.unit.application.outbox.builders import DEADLINE, eventually
+from tests.support.outbox_builders import DEADLINE, eventually
 
 pytestmark = pytest.mark.service("postgresql")
 both_drivers = pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])

@@ -15,8 +15,8 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.backends.postgresql.suspension import terminate_suspended
 from pragmatic_ddd_sqlalchemy.store import claims
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
-from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.support.databases import EVERY_DATABASE, outbox_database
+from tests.support.sqlalchemy.outboxes import engine_of
 from tests.support.waiting import eventually
 
 on_servers = pytest.mark.parametrize("outbox", EVERY_DATABASE[1:], indirect=True)

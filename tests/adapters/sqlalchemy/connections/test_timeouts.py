@@ -15,7 +15,7 @@ from pragmatic_ddd_sqlalchemy.connections.timeouts import _session_of, _terminat
 from tests.acceptance.faults.silent_database import MOMENTS, behind_a_gate, play
 from tests.support import servers
 from tests.support.databases import mariadb_engine, outbox_database
-from tests.unit.application.outbox.builders import a_message, eventually, seconds
+from tests.support.outbox_builders import a_message, eventually, seconds
 
 _CONFIG = OutboxRelayConfig(
     store_timeout=seconds(0.5), lease=seconds(20), poll_interval=seconds(0.1)

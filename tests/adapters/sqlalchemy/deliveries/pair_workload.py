@@ -19,7 +19,7 @@ from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app import Application, RetryLater
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests.adapters.sqlalchemy.durable.service import MILLISECOND, PATIENCE
+from tests.support.durable.service import MILLISECOND, PATIENCE
 
 METERS = ("a", "b", "c", "d")
 READINGS_PER_METER = 4

@@ -6,10 +6,10 @@ import re
 import attrs
 
 from pragmatic_ddd_sqlalchemy.deliveries.attempt_history import MAX_TRACEBACK_LENGTH, with_attempt
-from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events, finish
 from tests.adapters.sqlalchemy.operations.conftest import shop
 from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
+from tests.support.durable.service import on_every_database, rows
+from tests.support.durable.store_steps import claim, events, finish
 
 __all__ = ["shop"]
 

@@ -8,7 +8,7 @@ from pragmatic_ddd.application.durable import batch_limit
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd_app import Retry
 from tests.adapters.app.handlers.test_handler_timeouts import has_abandoned_handler
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     Note,

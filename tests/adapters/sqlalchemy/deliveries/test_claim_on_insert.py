@@ -18,7 +18,7 @@ from pragmatic_ddd.application.durable.subscribers import (
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.threads import WakeUp
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,
@@ -29,7 +29,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import (
+from tests.support.durable.store_steps import (
     MAIL,
     SHIP,
     claim,

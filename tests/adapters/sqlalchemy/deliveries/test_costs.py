@@ -7,7 +7,8 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.costs.proxy import CountingProxy, PostgresqlParser
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Step,
@@ -17,7 +18,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     pass_time,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import (
+from tests.support.durable.store_steps import (
     MAIL,
     SHIP,
     claim,
@@ -26,9 +27,8 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     labels,
     request_for,
 )
-from tests.adapters.sqlalchemy.durable.workflow import Parcel
-from tests.adapters.sqlalchemy.statements import statements_of
-from tests.benchmarks.whole_path.proxy import CountingProxy, PostgresqlParser
+from tests.support.durable.workflow import Parcel
+from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
 
 COPY_TIMER = """

@@ -8,7 +8,7 @@ from pragmatic_ddd import Saga, starts_with
 from pragmatic_ddd_app import MessageContext, RateLimit, Retry, RetryLater, Router
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import Versioned
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     PATIENCE,

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_app import RateLimit, Retry
 from pragmatic_ddd_sqlalchemy.durable import claim_tokens
 from pragmatic_ddd_sqlalchemy.tables import MAX_TOKEN_LENGTH
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Echo,
@@ -22,8 +22,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events, finish
-from tests.adapters.sqlalchemy.durable.workflow import idle
+from tests.support.durable.store_steps import claim, events, finish
+from tests.support.durable.workflow import idle
 from tests.support.waiting import eventually, holds
 
 ONCE = Retry(attempts=1)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,
@@ -17,7 +17,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_postgresql,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.workflow import Parcel
+from tests.support.durable.workflow import Parcel
 
 _PAGE = Path(__file__).parents[4] / "UPGRADING.md"
 

@@ -15,7 +15,7 @@ from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.rows import utc
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     PATIENCE,

@@ -11,7 +11,7 @@ from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd_app import Job, Router, enqueue
 from pragmatic_ddd_sqlalchemy.deliveries import claims, fairness
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     GROUP,
     HOUR,
     PATIENCE,
@@ -22,7 +22,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_servers,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import (
+from tests.support.durable.store_steps import (
     MAIL,
     SHIP,
     claim,
@@ -31,7 +31,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     labels,
     request_for,
 )
-from tests.adapters.sqlalchemy.statements import statements_of
+from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
 
 

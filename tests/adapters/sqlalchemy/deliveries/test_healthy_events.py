@@ -12,7 +12,7 @@ from pragmatic_ddd.application.durable.late_calls import LateCalls
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Echo,
@@ -26,7 +26,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     states,
 )
-from tests.adapters.sqlalchemy.durable.workflow import idle
+from tests.support.durable.workflow import idle
 from tests.support.waiting import eventually
 
 ONCE = Retry(attempts=1)

@@ -14,7 +14,8 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support import servers
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Echo,
@@ -25,9 +26,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
-from tests.adapters.sqlalchemy.durable.workflow import Parcel, idle
-from tests.support import servers
+from tests.support.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
+from tests.support.durable.workflow import Parcel, idle
 from tests.support.waiting import eventually
 
 NAMES = {

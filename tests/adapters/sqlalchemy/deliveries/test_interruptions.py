@@ -10,7 +10,8 @@ from pragmatic_ddd.application.durable.late_calls import LateCalls
 from pragmatic_ddd.errors import BrokerUnavailableError
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd_app import Job, MessageContext, Retry, RetryLater, enqueue
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     TABLES,
@@ -22,9 +23,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events
-from tests.adapters.sqlalchemy.durable.workflow import idle
-from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
+from tests.support.durable.store_steps import claim, events
+from tests.support.durable.workflow import idle
 from tests.support.waiting import eventually
 
 ONCE = Retry(attempts=1)

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd_app import Job, enqueue
 from pragmatic_ddd_sqlalchemy.durable import claim_tokens
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     TABLES,
     Step,
     an_app,
@@ -20,7 +20,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events
+from tests.support.durable.store_steps import claim, events
 from tests.support.waiting import eventually
 
 

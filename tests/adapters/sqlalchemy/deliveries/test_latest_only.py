@@ -12,7 +12,7 @@ from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryResult, Deliver
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_sqlalchemy.deliveries import superseding
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,
@@ -24,7 +24,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import (
+from tests.support.durable.store_steps import (
     MAIL,
     SHIP,
     claim,

@@ -8,7 +8,7 @@ import pytest
 
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Echo,
@@ -16,7 +16,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     change,
     on_every_database,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import SHIP, events, finish, request_for
+from tests.support.durable.store_steps import SHIP, events, finish, request_for
 
 SECOND = dt.timedelta(seconds=1)
 LATEST = attrs.evolve(request_for(), latest_only={"step"})

@@ -30,8 +30,8 @@ from tests.adapters.sqlalchemy.deliveries.pair_workload import (
     Workload,
     planned_faults,
 )
-from tests.adapters.sqlalchemy.durable.service import HOUR, MILLISECOND, rows
 from tests.support.databases import own_database, start_in_wal_mode
+from tests.support.durable.service import HOUR, MILLISECOND, rows
 
 DEPENDENCY = "dependency"
 APPLICATIONS = 3

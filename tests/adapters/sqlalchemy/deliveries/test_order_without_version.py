@@ -13,7 +13,8 @@ from pragmatic_ddd.errors import EventPublishError, EventUnconfirmedError
 from pragmatic_ddd_app import record_event
 from pragmatic_ddd_local.durable_event_manager import DurableEventManager
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.databases import age_rows
+from tests.support.durable.service import (
     PATIENCE,
     Note,
     Step,
@@ -23,7 +24,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_servers,
     rows,
 )
-from tests.support.databases import age_rows
 from tests.support.waiting import wait_for
 
 _EVENT_COUNT = 16

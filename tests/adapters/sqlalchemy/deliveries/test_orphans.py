@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.deliveries import orphans
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair, count_orphans
 from pragmatic_ddd_sqlalchemy.operations.doctor.delivery_checks import delivery_problems
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Echo,
@@ -21,7 +21,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, finish, labels
+from tests.support.durable.store_steps import claim, drain, events, finish, labels
 from tests.support.waiting import eventually
 
 pytestmark = on_every_database

@@ -15,7 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Base,
@@ -27,10 +28,9 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, finish
-from tests.adapters.sqlalchemy.durable.workflow import Parcel, fire, idle, outbox_events
-from tests.adapters.sqlalchemy.statements import statements_of
-from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.store_steps import SHIP, claim, events, finish
+from tests.support.durable.workflow import Parcel, fire, idle, outbox_events
+from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
 
 MIDNIGHT = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application import periodic
 from pragmatic_ddd_app import Retry, RetryLater
 from pragmatic_ddd_relay import RelayService
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     PATIENCE,
     TABLES,
     Step,
@@ -23,7 +23,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.workflow import Begun, Moved, a_saga_app, idle, logs, send
+from tests.support.durable.workflow import Begun, Moved, a_saga_app, idle, logs, send
 from tests.support.waiting import eventually
 
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.durable import monitor
 from pragmatic_ddd_app import MessageContext, Retry
 from pragmatic_ddd_app.doctor import mismatch_log
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     PATIENCE,

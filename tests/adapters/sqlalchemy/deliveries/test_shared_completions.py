@@ -12,7 +12,7 @@ from pragmatic_ddd.application.durable.completions import SharedCompletions
 from pragmatic_ddd.application.durable.subscribers import ThreadWorkers
 from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     PATIENCE,
     TABLES,
     Step,
@@ -23,9 +23,9 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events
-from tests.adapters.sqlalchemy.statements import statements_of
+from tests.support.durable.store_steps import claim, events
 from tests.support.shortcuts import switch_off_shortcuts
+from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
 
 DELIVERIES = TABLES.deliveries

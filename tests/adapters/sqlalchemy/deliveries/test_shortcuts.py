@@ -6,8 +6,8 @@ import pytest
 from pragmatic_ddd.ports.deliveries import ClaimRequest
 from pragmatic_ddd_sqlalchemy.deliveries.appending import Appender
 from pragmatic_ddd_sqlalchemy.deliveries.claims import Claimer
-from tests.adapters.sqlalchemy.durable.service import on_postgresql, on_servers
-from tests.adapters.sqlalchemy.durable.store_steps import events, labels
+from tests.support.durable.service import on_postgresql, on_servers
+from tests.support.durable.store_steps import events, labels
 
 with_and_without_option = pytest.mark.parametrize(
     ("priority", "is_general"), [(None, False), (0, True)]

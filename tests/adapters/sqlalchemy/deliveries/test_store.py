@@ -37,7 +37,8 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import durable_ddl, durable_tables, validate_schema
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Step,
@@ -49,8 +50,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
-from tests.support.databases import EVERY_DATABASE, own_database
+from tests.support.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
 from tests.support.shortcuts import switch_off_shortcuts
 from tests.support.waiting import eventually
 

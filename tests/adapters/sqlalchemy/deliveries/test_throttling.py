@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.durable.throttle import Throttle
 from pragmatic_ddd_app import RateLimit, Retry
 from pragmatic_ddd_local import CountingMetrics
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     Step,

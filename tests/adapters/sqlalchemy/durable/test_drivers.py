@@ -18,8 +18,8 @@ from pragmatic_ddd import AggregateRoot, DomainEvent, Saga, handles, starts_with
 from pragmatic_ddd_app import Application, Job, Retry, Router, Versioned, enqueue
 from tests.adapters.sqlalchemy.deliveries.pair_workload import OutageError, RejectedError
 from tests.adapters.sqlalchemy.deliveries.test_option_pairs import DEPENDENCY, OPTIONS
-from tests.adapters.sqlalchemy.durable.service import HOUR, MILLISECOND, rows
 from tests.support.databases import own_database
+from tests.support.durable.service import HOUR, MILLISECOND, rows
 
 # By database, each driver's URL scheme and module.
 DRIVERS = {

@@ -14,7 +14,7 @@ from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
 from pragmatic_ddd_app import RateLimit, Router
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.errors import translated
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     Step,
     an_app,

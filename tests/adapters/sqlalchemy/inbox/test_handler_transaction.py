@@ -16,10 +16,10 @@ from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd_local import InMemoryInboxCache
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.backends.postgresql import rollbacks
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.support.databases import mariadb_engine, postgresql_engine, sqlite_engine
 from tests.support.inboxes import InboxDatabase, inbox_database
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
+from tests.support.sqlalchemy.outboxes import engine_of
 
 _PIDS = {"postgresql": "SELECT pg_backend_pid()", "mysql": "SELECT connection_id()"}
 _ENDS = {"postgresql": "SELECT pg_terminate_backend({})", "mysql": "KILL {}"}

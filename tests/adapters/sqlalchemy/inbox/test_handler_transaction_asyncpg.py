@@ -12,9 +12,9 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd.testing.inbox import an_arrival
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support.databases import postgresql_engine
 from tests.support.inboxes import inbox_database
+from tests.support.sqlalchemy.statements import statements_of
 
 pytestmark = pytest.mark.service("postgresql")
 

@@ -29,14 +29,14 @@ from pragmatic_ddd_sqlalchemy import (
     inbox_table,
 )
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE, shop
-from tests.adapters.sqlalchemy.models import Order
-from tests.adapters.sqlalchemy.outboxes import engine_of, set_on_connect
-from tests.adapters.sqlalchemy.shop import Shop
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support import servers
 from tests.support.databases import mariadb_engine, sqlite_engine
 from tests.support.inboxes import InboxDatabase, inbox_database
+from tests.support.sqlalchemy.databases import EVERY_DATABASE, shop
+from tests.support.sqlalchemy.models import Order
+from tests.support.sqlalchemy.outboxes import engine_of, set_on_connect
+from tests.support.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.statements import statements_of
 
 __all__ = ["shop"]
 

@@ -17,10 +17,10 @@ from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.models import OrderPaid, OrderPlaced, outbox_message
 from tests.adapters.sqlalchemy.test_event_places import Ground, ground
 from tests.support.databases import sqlite_engine
 from tests.support.inboxes import InboxDatabase, inbox_database
+from tests.support.sqlalchemy.models import OrderPaid, OrderPlaced, outbox_message
 
 __all__ = ["ground"]
 

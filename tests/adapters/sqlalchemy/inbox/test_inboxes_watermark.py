@@ -11,11 +11,11 @@ from pragmatic_ddd.ports import Arrival, Handling
 from pragmatic_ddd.testing.inbox import a_place, an_arrival
 from pragmatic_ddd_sqlalchemy import watermark_ddl
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.adapters.sqlalchemy.outboxes import engine_of
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support.databases import sqlite_engine
 from tests.support.inboxes import InboxDatabase, inbox_database
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
+from tests.support.sqlalchemy.outboxes import engine_of
+from tests.support.sqlalchemy.statements import statements_of
 
 
 @pytest.fixture(params=EVERY_DATABASE)

@@ -27,11 +27,11 @@ from pragmatic_ddd_sqlalchemy.primitives.event_loops import (
     close_connections,
     sleep,
 )
-from tests.adapters.sqlalchemy.outboxes import engine_of, set_on_connect
 from tests.services.disposable import disposable
 from tests.support.inboxes import InboxDatabase, inbox_database
+from tests.support.outbox_builders import eventually
+from tests.support.sqlalchemy.outboxes import engine_of, set_on_connect
 from tests.support.tcp_gate import TcpGate
-from tests.unit.application.outbox.builders import eventually
 
 _SERVICES = {"postgresql": "postgresql", "mysql": "mariadb", "sqlite": "sqlite"}
 

@@ -11,8 +11,8 @@ from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd.application.inbox import StateSubscriber, once_by_state
 from pragmatic_ddd.errors import ConfigurationError, InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitsOfWork
-from tests.adapters.sqlalchemy.models import Note, OrderPaid
-from tests.adapters.sqlalchemy.shop import Shop, sqlite_shop
+from tests.support.sqlalchemy.models import Note, OrderPaid
+from tests.support.sqlalchemy.shop import Shop, sqlite_shop
 
 
 class Base(DeclarativeBase):

@@ -21,7 +21,6 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import map_aggregate
 from pragmatic_ddd_sqlalchemy.column_types import EnumValueType, ExactDecimalType, IdType
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
-from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
 from tests.adapters.sqlalchemy.mapping.tours import (
     Cancelled,
     Contact,
@@ -34,6 +33,7 @@ from tests.adapters.sqlalchemy.mapping.tours import (
     TourId,
     Visit,
 )
+from tests.support.durable.service import on_every_database, rows
 from tests.support.warning_codes import warning_codes
 
 _ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "aiomysql"}

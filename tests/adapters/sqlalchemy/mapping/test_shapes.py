@@ -17,7 +17,7 @@ from pragmatic_ddd import AggregateRoot, DomainError, Entity, IUnitOfWork, invar
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType, map_aggregate
-from tests.adapters.sqlalchemy.durable.service import on_every_database, on_postgresql, rows
+from tests.support.durable.service import on_every_database, on_postgresql, rows
 
 
 @dataclasses.dataclass(frozen=True)

@@ -13,9 +13,9 @@ from pragmatic_ddd import invariant
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType, map_aggregate
-from tests.adapters.sqlalchemy.durable.service import on_every_database
 from tests.adapters.sqlalchemy.mapping.test_declarations import Line, orders_with, root_with, table
 from tests.adapters.sqlalchemy.mapping.tours import Cancelled, Money
+from tests.support.durable.service import on_every_database
 
 
 @attrs.frozen

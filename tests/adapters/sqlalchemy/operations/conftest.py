@@ -1,8 +1,8 @@
 import pytest
 
 from tests.adapters.cli.test_commands import cli
-from tests.adapters.sqlalchemy.durable.fixtures import database, database_named, new_engine
 from tests.adapters.sqlalchemy.operations.shop import Shop
+from tests.support.durable.fixtures import database, database_named, new_engine
 
 __all__ = ["cli", "database", "database_named", "new_engine"]
 

@@ -7,8 +7,8 @@ import attrs
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import GROUP, HOUR, TABLES, an_app, change
-from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events
+from tests.support.durable.service import GROUP, HOUR, TABLES, an_app, change
+from tests.support.durable.store_steps import SHIP, claim, events
 
 DEAD = DeliveryResult(
     status=DeliveryStatus.FAILED, error="HTTP 503", traceback="in ship\n<b>\x1b[2J", counted=True

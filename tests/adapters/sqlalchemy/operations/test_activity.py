@@ -21,7 +21,7 @@ from tests.adapters.sqlalchemy.operations.test_outbox_operations import (
     outbox,
     send,
 )
-from tests.adapters.sqlalchemy.outboxes import lasting_outbox
+from tests.support.sqlalchemy.outboxes import lasting_outbox
 
 __all__ = ["lasting_outbox", "operations", "outbox"]
 

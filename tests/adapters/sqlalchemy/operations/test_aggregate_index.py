@@ -16,10 +16,10 @@ from pragmatic_ddd_sqlalchemy import (
     validate_schema,
 )
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, aggregate_index
-from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.operations.test_outbox_operations import fail, send
 from tests.adapters.sqlalchemy.test_autogenerate import Project
 from tests.adapters.sqlalchemy.test_autogenerate import database as temporary_database
+from tests.support.console_visitor import text_of, visitor_of
 from tests.support.databases import EVERY_DATABASE, user_with
 
 INDEX = "outbox_message_aggregate"

@@ -13,8 +13,9 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from tests.adapters.cli.test_commands import on
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.shop import RETRY
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import (
     GROUP,
     HOUR,
     PLAIN_GROUP,
@@ -27,8 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import SHIP
-from tests.adapters.sqlalchemy.operations.shop import RETRY
+from tests.support.durable.store_steps import SHIP
 from tests.support.script import ROOT, child_environment
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")

@@ -3,10 +3,10 @@
 import pytest
 
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import GROUP, an_app, plain_app, states
 from tests.adapters.sqlalchemy.operations.shop import RETRY
 from tests.adapters.sqlalchemy.operations.test_missing_worker import miss_heartbeats, store_unsent
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import GROUP, an_app, plain_app, states
 
 SHIP = f"/subscriber?subscriber=ship&consumer_group={GROUP}"
 

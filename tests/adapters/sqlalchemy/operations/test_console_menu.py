@@ -10,11 +10,11 @@ import sqlalchemy as sa
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from tests.adapters.console.conftest import store
-from tests.adapters.console.visitor import dead_letter, text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, Step, change
-from tests.adapters.sqlalchemy.durable.workflow import Begun, a_saga_app, idle, send
 from tests.adapters.sqlalchemy.operations.shop import RETRY
 from tests.adapters.sqlalchemy.operations.test_workflow_pages import remind
+from tests.support.console_visitor import dead_letter, text_of, visitor_of
+from tests.support.durable.service import HOUR, TABLES, Step, change
+from tests.support.durable.workflow import Begun, a_saga_app, idle, send
 
 __all__ = ["store"]
 

@@ -13,7 +13,13 @@ from pragmatic_ddd.testing.messages import A_MINUTE
 from pragmatic_ddd_app import Job
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
 from tests.adapters.app.declarations.test_cron_jobs import DAILY, POLLING
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.shop import GROUP, RETRY
+from tests.adapters.sqlalchemy.operations.test_failing_and_throttled import (
+    LATEST,
+    rate_limits,
+    status_of,
+)
+from tests.support.durable.service import (
     PATIENCE,
     TABLES,
     an_app,
@@ -22,7 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     pass_time,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import (
+from tests.support.durable.store_steps import (
     MAIL,
     SHIP,
     claim,
@@ -30,12 +36,6 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     finish,
     labels,
     request_for,
-)
-from tests.adapters.sqlalchemy.operations.shop import GROUP, RETRY
-from tests.adapters.sqlalchemy.operations.test_failing_and_throttled import (
-    LATEST,
-    rate_limits,
-    status_of,
 )
 
 __all__ = ["rate_limits"]

@@ -6,9 +6,9 @@ from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.history.correlation import find_chain
 from tests.adapters.console.conftest import store
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import TABLES, change, on_every_database
-from tests.adapters.sqlalchemy.durable.workflow import Begun, Moved, a_saga_app, idle, send
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import TABLES, change, on_every_database
+from tests.support.durable.workflow import Begun, Moved, a_saga_app, idle, send
 
 __all__ = ["store"]
 

@@ -12,8 +12,9 @@ from pragmatic_ddd_app import RateLimit, Retry, RetryLater
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import rate_limit_table
 from pragmatic_ddd_sqlalchemy.deliveries import failure_streaks
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import (
     GROUP,
     HOUR,
     PATIENCE,
@@ -26,7 +27,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import (
+from tests.support.durable.store_steps import (
     MAIL,
     SHIP,
     claim,
@@ -34,7 +35,6 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     finish,
     request_for,
 )
-from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
 from tests.support.waiting import eventually
 
 SHIP_PAGE = f"/subscriber?subscriber=ship&consumer_group={GROUP}"

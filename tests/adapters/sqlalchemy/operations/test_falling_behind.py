@@ -9,8 +9,10 @@ import pytest
 from pragmatic_ddd.testing.messages import A_MINUTE
 from pragmatic_ddd_app import RateLimit
 from pragmatic_ddd_sqlalchemy.durable.claim_tokens import new_claim_token
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
+from tests.adapters.sqlalchemy.operations.test_failing_and_throttled import rate_limits, status_of
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,
@@ -21,9 +23,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     pass_time,
     publish,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, events, finish
-from tests.adapters.sqlalchemy.operations.shop import DEAD, RETRY
-from tests.adapters.sqlalchemy.operations.test_failing_and_throttled import rate_limits, status_of
+from tests.support.durable.store_steps import MAIL, SHIP, claim, events, finish
 from tests.support.waiting import eventually
 
 __all__ = ["rate_limits"]

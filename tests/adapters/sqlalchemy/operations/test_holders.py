@@ -11,17 +11,17 @@ from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
 from pragmatic_ddd_sqlalchemy.durable import claim_tokens
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
 from pragmatic_ddd_sqlalchemy.tables import MAX_TOKEN_LENGTH
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.shop import DEAD
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     change,
     on_every_database,
     pass_time,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events
-from tests.adapters.sqlalchemy.durable.workflow import Begun, a_saga_app, idle, send
-from tests.adapters.sqlalchemy.operations.shop import DEAD
+from tests.support.durable.store_steps import claim, events
+from tests.support.durable.workflow import Begun, a_saga_app, idle, send
 
 
 def hang(shop, monkeypatch):

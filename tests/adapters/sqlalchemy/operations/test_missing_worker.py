@@ -12,14 +12,14 @@ from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SERVED_WITHIN
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     change,
     on_every_database,
     pass_time,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events
+from tests.support.durable.store_steps import claim, events
 
 
 def miss_heartbeats(shop):

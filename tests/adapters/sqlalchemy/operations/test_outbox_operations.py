@@ -12,8 +12,8 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.ports import OutboxStatus, Receipt
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
-from tests.adapters.sqlalchemy.outboxes import lasting_outbox  # noqa: F401
 from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.sqlalchemy.outboxes import lasting_outbox  # noqa: F401
 from tests.support.waiting import eventually
 
 AN_HOUR = dt.timedelta(hours=1)

@@ -12,7 +12,7 @@ from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy.deliveries import changes as delivery_changes
 from pragmatic_ddd_sqlalchemy.deliveries import claim_revocation
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,
@@ -28,7 +28,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events, finish, labels
+from tests.support.durable.store_steps import claim, events, finish, labels
 from tests.support.waiting import eventually
 
 WHY = {"by": "ops", "reason": "hangs"}

@@ -9,10 +9,10 @@ from pragmatic_ddd_app.status_problems import find_problems
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import change, on_every_database, on_postgresql
 from tests.adapters.sqlalchemy.operations.test_missing_worker import miss_heartbeats, store_unsent
+from tests.support.console_visitor import text_of, visitor_of
 from tests.support.databases import user_with
+from tests.support.durable.service import change, on_every_database, on_postgresql
 
 DAY = 24 * 60
 FAILING = [("failing-sends", True)]

@@ -9,7 +9,8 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import ClaimLostError, OutboxStoreError, SubscriptionError
 from pragmatic_ddd_sqlalchemy.deliveries import changes as delivery_changes
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, subscriber_operations
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.shop import RETRY
+from tests.support.durable.service import (
     TABLES,
     on_every_database,
     on_servers,
@@ -17,8 +18,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
-from tests.adapters.sqlalchemy.operations.shop import RETRY
+from tests.support.durable.store_steps import MAIL, SHIP, claim, events, finish, labels
 
 WHY = {"by": "ops", "reason": "a test"}
 

@@ -4,7 +4,14 @@ import pytest
 
 from pragmatic_ddd_sqlalchemy.operations.doctor import timer_checks
 from tests.adapters.cli.test_commands import on
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.test_commands import problems
+from tests.adapters.sqlalchemy.operations.test_timer_and_saga_operations import (
+    app,
+    change_timer,
+    make_overdue,
+    remind,
+)
+from tests.support.durable.service import (
     TABLES,
     Echo,
     Step,
@@ -12,20 +19,13 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     plain_app,
 )
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.workflow import (
     Begun,
     Moved,
     a_saga_app,
     idle,
     send,
     timer_names,
-)
-from tests.adapters.sqlalchemy.operations.test_commands import problems
-from tests.adapters.sqlalchemy.operations.test_timer_and_saga_operations import (
-    app,
-    change_timer,
-    make_overdue,
-    remind,
 )
 
 __all__ = ["app"]

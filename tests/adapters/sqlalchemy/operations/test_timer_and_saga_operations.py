@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_sqlalchemy.operations import TimerFilter
 from pragmatic_ddd_sqlalchemy.operations.saga_state import read_state
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Echo,
@@ -19,7 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     plain_app,
 )
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.workflow import (
     Begun,
     Moved,
     Parcel,

@@ -7,9 +7,9 @@ import pytest
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from tests.adapters.console.conftest import store
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, change
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import HOUR, TABLES, change
+from tests.support.durable.workflow import (
     Begun,
     Moved,
     Parcel,

@@ -17,9 +17,9 @@ from pragmatic_ddd.application.queries import ScrollPositionSigner
 from pragmatic_ddd.errors import OutboxStoreError, ScrollPositionError
 from pragmatic_ddd.ports import PageRequest, ScrollPosition
 from pragmatic_ddd_sqlalchemy import Keyset, OrderedQuery
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.support.databases import is_mysql
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
+from tests.support.sqlalchemy.outboxes import engine_of
 
 _metadata = sa.MetaData()
 _parcel = sa.Table(

@@ -18,10 +18,10 @@ from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyAggregateVersionResolver,
     SqlAlchemyProjectionMaterializer,
 )
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE, any_shop, shop
-from tests.adapters.sqlalchemy.models import Note, Order
-from tests.adapters.sqlalchemy.outboxes import engine_of
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.databases import EVERY_DATABASE, any_shop, shop
+from tests.support.sqlalchemy.models import Note, Order
+from tests.support.sqlalchemy.outboxes import engine_of
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

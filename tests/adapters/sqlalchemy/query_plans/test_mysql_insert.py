@@ -7,8 +7,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.testing.messages import a_message, a_reservation
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support.databases import mariadb_engine, outbox_database, own_database
+from tests.support.sqlalchemy.statements import statements_of
 
 pytestmark = pytest.mark.service("mariadb")
 

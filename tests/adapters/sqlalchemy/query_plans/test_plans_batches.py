@@ -16,8 +16,8 @@ from tests.adapters.sqlalchemy.query_plans.statement_costs import (
     SqliteMeter,
     costs_of,
 )
-from tests.benchmarks.databases import bench_database
-from tests.benchmarks.fill import Rows, insert
+from tests.support.costs.databases import bench_database
+from tests.support.costs.fill import Rows, insert
 
 _BATCH = 2
 _BACKLOG = 100

@@ -24,8 +24,8 @@ from tests.adapters.sqlalchemy.query_plans.statement_costs import (
     SqliteMeter,
     costs_of,
 )
-from tests.benchmarks.databases import BenchDatabase, bench_database
-from tests.benchmarks.fill import Rows, insert, refill
+from tests.support.costs.databases import BenchDatabase, bench_database
+from tests.support.costs.fill import Rows, insert, refill
 
 _SHORT = 200
 _LONG = 8_000

@@ -9,10 +9,10 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.operations.stalls import StallCheck
-from tests.adapters.sqlalchemy.durable.fixtures import database, database_named, new_store
-from tests.adapters.sqlalchemy.durable.service import GROUP, HOUR, TABLES, change, on_servers
-from tests.adapters.sqlalchemy.durable.store_steps import MAIL, claim, events, finish
-from tests.adapters.sqlalchemy.statements import rows_read_on_mysql
+from tests.support.durable.fixtures import database, database_named, new_store
+from tests.support.durable.service import GROUP, HOUR, TABLES, change, on_servers
+from tests.support.durable.store_steps import MAIL, claim, events, finish
+from tests.support.sqlalchemy.statements import rows_read_on_mysql
 
 __all__ = ["database", "database_named", "new_store"]
 

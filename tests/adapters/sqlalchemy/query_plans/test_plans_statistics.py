@@ -22,7 +22,7 @@ from tests.support.databases import (
     postgresql_engine,
     sqlite_engine,
 )
-from tests.unit.application.outbox.builders import a_message
+from tests.support.outbox_builders import a_message
 
 _A_MINUTE = dt.timedelta(minutes=1)
 _BLOCKED = 2000

@@ -9,14 +9,14 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.adapters.sqlalchemy.statements import statements_of
-from tests.benchmarks.application import Application, ReservationOnly
-from tests.benchmarks.databases import BenchDatabase, bench_database
-from tests.benchmarks.fill import Rows, refill
-from tests.benchmarks.orders import Order, OrderChanged
-from tests.benchmarks.publisher import NoPublisher
 from tests.benchmarks.statements import of_clean_round, of_troubled_round, without_opening
+from tests.support.costs.application import Application, ReservationOnly
+from tests.support.costs.databases import BenchDatabase, bench_database
+from tests.support.costs.fill import Rows, refill
+from tests.support.costs.orders import Order, OrderChanged
+from tests.support.costs.publisher import NoPublisher
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
+from tests.support.sqlalchemy.statements import statements_of
 
 _PATIENCE = dt.timedelta(seconds=30)
 

@@ -11,7 +11,6 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation, delivered, failed
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
@@ -19,6 +18,7 @@ from tests.support.databases import (
     postgresql_engine,
     sqlite_engine,
 )
+from tests.support.sqlalchemy.statements import statements_of
 
 Settle = Callable[[SqlAlchemyOutboxStore, list[ClaimedMessage]], int]
 

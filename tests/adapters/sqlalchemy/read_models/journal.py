@@ -13,7 +13,7 @@ from pragmatic_ddd_sqlalchemy import (
     read_model_table,
 )
 from pragmatic_ddd_sqlalchemy.read_models.loader import Loader
-from tests.adapters.sqlalchemy.durable.service import HOUR, PATIENCE, Step, an_app, change, publish
+from tests.support.durable.service import HOUR, PATIENCE, Step, an_app, change, publish
 
 
 class Base(orm.DeclarativeBase):

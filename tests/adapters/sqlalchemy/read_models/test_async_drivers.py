@@ -10,7 +10,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pragmatic_ddd.errors import EventNotHandledError
 from pragmatic_ddd_app import Retry
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.read_models.journal import TOTALS, Note, archive, run, service
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     Step,
@@ -18,7 +19,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_servers,
     record,
 )
-from tests.adapters.sqlalchemy.read_models.journal import TOTALS, Note, archive, run, service
 from tests.support.waiting import eventually
 
 FAR_EAST = {

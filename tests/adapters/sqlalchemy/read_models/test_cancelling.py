@@ -4,7 +4,6 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import ClaimLostError, SubscriptionError
-from tests.adapters.sqlalchemy.durable.service import HOUR, change, notes, on_every_database
 from tests.adapters.sqlalchemy.read_models.journal import (
     LONG_AGO,
     OUTBOX,
@@ -17,6 +16,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
 from tests.adapters.sqlalchemy.read_models.test_loading import after_batch
 from tests.adapters.sqlalchemy.read_models.test_losses import former, purge
 from tests.adapters.sqlalchemy.read_models.test_operating import findings
+from tests.support.durable.service import HOUR, change, notes, on_every_database
 
 __all__ = ["former"]
 

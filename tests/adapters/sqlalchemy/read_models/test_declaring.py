@@ -5,7 +5,6 @@ from sqlalchemy import orm
 from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Retry, Router
-from tests.adapters.sqlalchemy.durable.service import Echo, Step, an_app, notes, record, rows
 from tests.adapters.sqlalchemy.read_models.journal import (
     OUTBOX,
     TOTALS,
@@ -14,6 +13,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     run,
     service,
 )
+from tests.support.durable.service import Echo, Step, an_app, notes, record, rows
 
 
 class Shop(orm.DeclarativeBase):

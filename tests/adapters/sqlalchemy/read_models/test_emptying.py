@@ -11,15 +11,6 @@ from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_sqlalchemy.read_models.emptying import delete_rows, empty_tables
-from tests.adapters.sqlalchemy.durable.service import (
-    Step,
-    change,
-    notes,
-    on_every_database,
-    on_postgresql,
-    on_servers,
-    rows,
-)
 from tests.adapters.sqlalchemy.read_models.journal import (
     TABLES,
     Note,
@@ -30,6 +21,15 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     store_live,
 )
 from tests.adapters.sqlalchemy.read_models.test_declaring import unstarted
+from tests.support.durable.service import (
+    Step,
+    change,
+    notes,
+    on_every_database,
+    on_postgresql,
+    on_servers,
+    rows,
+)
 
 
 @pytest.fixture

@@ -6,16 +6,6 @@ import uuid
 import pytest
 import sqlalchemy as sa
 
-from tests.adapters.sqlalchemy.durable.service import (
-    PATIENCE,
-    an_app,
-    change,
-    notes,
-    on_every_database,
-    on_servers,
-    record,
-    rows,
-)
 from tests.adapters.sqlalchemy.read_models.journal import (
     LONG_AGO,
     OUTBOX,
@@ -32,6 +22,16 @@ from tests.adapters.sqlalchemy.read_models.journal import (
 from tests.adapters.sqlalchemy.read_models.test_loading import after_batch
 from tests.adapters.sqlalchemy.read_models.test_rebuilding import delete
 from tests.support import servers
+from tests.support.durable.service import (
+    PATIENCE,
+    an_app,
+    change,
+    notes,
+    on_every_database,
+    on_servers,
+    record,
+    rows,
+)
 from tests.support.waiting import eventually
 
 

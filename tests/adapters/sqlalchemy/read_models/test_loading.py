@@ -9,21 +9,6 @@ from pragmatic_ddd.errors import ClaimLostError, SubscriptionError
 from pragmatic_ddd.ports.outbox_copy import CopyRequest
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
-from tests.adapters.sqlalchemy.durable.service import (
-    GROUP,
-    HOUR,
-    PATIENCE,
-    Echo,
-    Step,
-    change,
-    notes,
-    on_every_database,
-    on_postgresql,
-    on_servers,
-    publish,
-    record,
-    rows,
-)
 from tests.adapters.sqlalchemy.read_models.journal import (
     ARCHIVE,
     LONG_AGO,
@@ -37,6 +22,21 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     run,
     service,
     store_live,
+)
+from tests.support.durable.service import (
+    GROUP,
+    HOUR,
+    PATIENCE,
+    Echo,
+    Step,
+    change,
+    notes,
+    on_every_database,
+    on_postgresql,
+    on_servers,
+    publish,
+    record,
+    rows,
 )
 from tests.support.waiting import eventually
 

@@ -6,7 +6,6 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
-from tests.adapters.sqlalchemy.durable.service import Echo, an_app, change, notes, on_every_database
 from tests.adapters.sqlalchemy.read_models.journal import (
     ARCHIVE,
     OUTBOX,
@@ -26,6 +25,7 @@ from tests.adapters.sqlalchemy.read_models.test_erased_events import erase
 from tests.adapters.sqlalchemy.read_models.test_operating import findings
 from tests.adapters.sqlalchemy.read_models.test_rebuilding import delete, is_requested
 from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import Echo, an_app, change, notes, on_every_database
 from tests.support.waiting import eventually
 
 

@@ -16,7 +16,6 @@ from pragmatic_ddd_cli import rebuild
 from pragmatic_ddd_sqlalchemy.read_models import states
 from pragmatic_ddd_sqlalchemy.read_models.loader import Loader
 from tests.adapters.app.runtime.test_waiting import commit
-from tests.adapters.sqlalchemy.durable.service import HOUR, PATIENCE, Step, an_app, change, rows
 from tests.adapters.sqlalchemy.read_models.journal import (
     LONG_AGO,
     OUTBOX,
@@ -29,6 +28,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     store_live,
 )
 from tests.support import servers
+from tests.support.durable.service import HOUR, PATIENCE, Step, an_app, change, rows
 from tests.support.waiting import eventually
 
 IS_JOURNAL = TABLES.deliveries.c.subscriber == "journal"

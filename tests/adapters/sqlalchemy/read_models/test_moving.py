@@ -5,7 +5,6 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.moves import ApplicationMoves
-from tests.adapters.sqlalchemy.durable.service import GROUP, an_app, change, notes, rows
 from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
 from tests.adapters.sqlalchemy.read_models.journal import (
     LONG_AGO,
@@ -18,6 +17,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     service,
     store_live,
 )
+from tests.support.durable.service import GROUP, an_app, change, notes, rows
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_cli import rebuild
 from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelState
-from tests.adapters.sqlalchemy.durable.service import HOUR, Echo, Step, change, on_every_database
 from tests.adapters.sqlalchemy.read_models.journal import (
     LONG_AGO,
     OUTBOX,
@@ -17,6 +16,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     service,
     store_live,
 )
+from tests.support.durable.service import HOUR, Echo, Step, change, on_every_database
 from tests.support.waiting import eventually
 
 

@@ -6,11 +6,11 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.deliveries.test_proxies import proxied
-from tests.adapters.sqlalchemy.durable.service import HOUR, PATIENCE, notes, publish
+from tests.adapters.sqlalchemy.backends.mysql.test_proxies import proxied
 from tests.adapters.sqlalchemy.read_models.journal import TABLES, a_loader, run
 from tests.adapters.sqlalchemy.read_models.test_erased_events import erase
 from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import HOUR, PATIENCE, notes, publish
 
 __all__ = ["proxied"]
 

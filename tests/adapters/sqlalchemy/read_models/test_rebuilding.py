@@ -4,7 +4,6 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import SubscriptionError
-from tests.adapters.sqlalchemy.durable.service import Echo, Step, change, notes, on_every_database
 from tests.adapters.sqlalchemy.read_models.journal import (
     ARCHIVE,
     OUTBOX,
@@ -18,6 +17,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     service,
     store_live,
 )
+from tests.support.durable.service import Echo, Step, change, notes, on_every_database
 
 
 def delete(database, table, *where):

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.adapters.sqlalchemy.durable.service import Echo, Step, an_app, notes
 from tests.adapters.sqlalchemy.read_models.journal import (
     Base,
     Note,
@@ -13,6 +12,7 @@ from tests.adapters.sqlalchemy.read_models.journal import (
     store_live,
 )
 from tests.adapters.sqlalchemy.read_models.test_operating import findings
+from tests.support.durable.service import Echo, Step, an_app, notes
 
 
 @pytest.fixture

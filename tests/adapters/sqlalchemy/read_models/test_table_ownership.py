@@ -8,7 +8,10 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd.errors import SubscriptionError
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.read_models.journal import TOTALS, Note, add_note, run, service
+from tests.adapters.sqlalchemy.read_models.test_emptying import metadata, other_schema
+from tests.adapters.sqlalchemy.read_models.test_operating import findings
+from tests.support.durable.service import (
     PATIENCE,
     Echo,
     Step,
@@ -17,9 +20,6 @@ from tests.adapters.sqlalchemy.durable.service import (
     record,
     rows,
 )
-from tests.adapters.sqlalchemy.read_models.journal import TOTALS, Note, add_note, run, service
-from tests.adapters.sqlalchemy.read_models.test_emptying import metadata, other_schema
-from tests.adapters.sqlalchemy.read_models.test_operating import findings
 
 __all__ = ["metadata", "other_schema"]
 

@@ -16,8 +16,13 @@ from pragmatic_ddd_app.moves import ApplicationMoves
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy import Versioned
 from pragmatic_ddd_sqlalchemy.durable.tables import standalone_tables
-from tests.adapters.sqlalchemy.durable.service import HOUR, Echo, change, on_every_database, rows
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.adapters.sqlalchemy.operations.moving.test_moves import (
+    add_instance,
+    expire_heartbeats,
+    slow_on_servers,
+)
+from tests.support.durable.service import HOUR, Echo, change, on_every_database, rows
+from tests.support.durable.workflow import (
     Begun,
     Moved,
     Noticed,
@@ -26,11 +31,6 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     idle,
     send,
     timer_names,
-)
-from tests.adapters.sqlalchemy.operations.moving.test_moves import (
-    add_instance,
-    expire_heartbeats,
-    slow_on_servers,
 )
 from tests.support.waiting import eventually
 

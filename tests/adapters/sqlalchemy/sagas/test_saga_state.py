@@ -17,8 +17,8 @@ from sqlalchemy.ext.mutable import MutableDict, MutableList
 from pragmatic_ddd import Saga, handles, starts_with
 from pragmatic_ddd_app import Retry
 from pragmatic_ddd_sqlalchemy import ExactDecimalType, Versioned
-from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.service import on_every_database, rows
+from tests.support.durable.workflow import (
     Begun,
     Moved,
     TimedOut,

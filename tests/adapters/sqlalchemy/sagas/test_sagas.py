@@ -14,7 +14,7 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app import MessageContext, Retry, Router
 from pragmatic_ddd_pytest import OutboxTester
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Echo,
@@ -24,7 +24,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.workflow import (
     EVENTS,
     Begun,
     Moved,

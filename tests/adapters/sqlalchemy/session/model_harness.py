@@ -10,10 +10,10 @@ from sqlalchemy.orm import Session, SessionTransaction, object_session
 from sqlalchemy.orm.util import identity_key
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from tests.adapters.sqlalchemy.models import Happened, outbox_message
 from tests.adapters.sqlalchemy.session.reference_model import Database, Member, Transaction, Values
 from tests.adapters.sqlalchemy.session.tally import Mark, Tally, mark_table, tally_table
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.models import Happened, outbox_message
+from tests.support.sqlalchemy.shop import Shop
 
 ENGINE, CONNECTION = "engine", "connection"
 JOINED = ["conditional_savepoint", "rollback_only", "create_savepoint", "nested"]

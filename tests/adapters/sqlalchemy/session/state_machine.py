@@ -9,7 +9,6 @@ from hypothesis.stateful import initialize, precondition, rule
 from sqlalchemy.exc import IntegrityError
 
 from pragmatic_ddd.errors import EventSerializationError
-from tests.adapters.sqlalchemy.models import Happened, RateQuoted
 from tests.adapters.sqlalchemy.session.model_harness import (
     CONNECTION,
     ENGINE,
@@ -27,6 +26,7 @@ from tests.adapters.sqlalchemy.session.reference_model import (
     Values,
 )
 from tests.adapters.sqlalchemy.session.tally import Tally
+from tests.support.sqlalchemy.models import Happened, RateQuoted
 
 MOST_SAVEPOINTS = 3
 MOST_AGGREGATES = 4

@@ -4,8 +4,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import registry, relationship
 
 from pragmatic_ddd.domain import AggregateRoot, Entity
-from tests.adapters.sqlalchemy.models import PREFIX, Happened, metadata
 from tests.adapters.sqlalchemy.session.reference_model import CHANGE, CHILD, SILENT
+from tests.support.sqlalchemy.models import PREFIX, Happened, metadata
 
 
 class Mark(Entity):

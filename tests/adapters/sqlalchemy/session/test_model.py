@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from tests.adapters.sqlalchemy.session.state_machine import SessionStory
-from tests.adapters.sqlalchemy.shop import Shop, shop_on, sqlite_shop
+from tests.support.sqlalchemy.shop import Shop, shop_on, sqlite_shop
 
 
 def tell_stories(

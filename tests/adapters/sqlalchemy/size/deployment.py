@@ -13,9 +13,9 @@ from pragmatic_ddd_sqlalchemy import outbox_table
 from pragmatic_ddd_sqlalchemy.deliveries.orphans import OrphanRepair
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.sqlalchemy.size import rows, service
 from tests.adapters.sqlalchemy.size.service import WEEK, Base, enqueue_receipt, opened_app, pay
+from tests.support.console_visitor import text_of, visitor_of
 from tests.support.waiting import eventually
 
 _LONGEST_AGE = WEEK - dt.timedelta(days=1)

@@ -17,15 +17,15 @@ from pragmatic_ddd_sqlalchemy.backends.selection import backend_of
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS, DatabaseChecks
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
-from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.adapters.sqlalchemy.query_plans.statement_costs import (
     MariaDbMeter,
     PostgreSqlMeter,
     costs_of,
 )
+from tests.support.console_visitor import text_of, visitor_of
 from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.sqlalchemy.databases import EVERY_DATABASE
+from tests.support.sqlalchemy.outboxes import engine_of
 from tests.support.waiting import eventually
 
 ZERO = dt.timedelta()

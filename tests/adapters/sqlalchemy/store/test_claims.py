@@ -18,8 +18,6 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, message_ids
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.store import claims
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.outboxes import outbox
-from tests.adapters.sqlalchemy.statements import once_after
 from tests.support import databases
 from tests.support.databases import (
     OutboxDatabase,
@@ -28,6 +26,8 @@ from tests.support.databases import (
     postgresql_engine,
     sqlite_engine,
 )
+from tests.support.sqlalchemy.outboxes import outbox
+from tests.support.sqlalchemy.statements import once_after
 
 __all__ = ["outbox"]
 

@@ -13,8 +13,8 @@ from pragmatic_ddd.ports import Delivered, FailedTry, OutboxStatus
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, message_ids
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.statements import rows_read_on_mysql, statements_of
 from tests.support.databases import mariadb_engine, outbox_database
+from tests.support.sqlalchemy.statements import rows_read_on_mysql, statements_of
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("mariadb")

@@ -20,8 +20,8 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, Upcaster
-from tests.adapters.sqlalchemy.outboxes import lasting_outbox  # noqa: F401  # a fixture
 from tests.support.databases import OutboxDatabase
+from tests.support.sqlalchemy.outboxes import lasting_outbox  # noqa: F401  # a fixture
 
 _AN_HOUR = dt.timedelta(hours=1)
 _MOST_ATTEMPTS = 3

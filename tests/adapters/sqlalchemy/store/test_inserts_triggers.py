@@ -9,9 +9,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd.testing.messages import a_message
-from tests.adapters.sqlalchemy.models import Order, outbox_message
-from tests.adapters.sqlalchemy.shop import shop_on
 from tests.support.databases import outbox_database, postgresql_engine, sqlite_engine
+from tests.support.sqlalchemy.models import Order, outbox_message
+from tests.support.sqlalchemy.shop import shop_on
 
 
 @contextlib.contextmanager

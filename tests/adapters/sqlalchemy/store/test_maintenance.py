@@ -12,13 +12,13 @@ from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.primitives.sql import Sql
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.statements import once_after
 from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
     outbox_database,
     postgresql_engine,
 )
+from tests.support.sqlalchemy.statements import once_after
 
 _A_MOMENT_SECONDS = 1.0
 _DEADLINE_SECONDS = 30.0

@@ -27,7 +27,6 @@ from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy.backends.selection import outbox_dialect
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.statements import once_after
 from tests.support.databases import (
     OutboxDatabase,
     mariadb_engine,
@@ -35,7 +34,8 @@ from tests.support.databases import (
     postgresql_engine,
     sqlite_engine,
 )
-from tests.unit.application.outbox.builders import eventually
+from tests.support.outbox_builders import eventually
+from tests.support.sqlalchemy.statements import once_after
 
 AN_HOUR = dt.timedelta(hours=1)
 

@@ -17,9 +17,9 @@ from pragmatic_ddd_cdc.read_back import Routes
 from pragmatic_ddd_cdc.rounds import Rounds
 from pragmatic_ddd_cdc.transaction_log import LogState
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.support.databases import EVERY_DATABASE, outbox_database
-from tests.unit.application.outbox.builders import DEADLINE, eventually, sent_by, status
+from tests.support.outbox_builders import DEADLINE, eventually, sent_by, status
+from tests.support.sqlalchemy.outboxes import engine_of
 
 
 @pytest.fixture

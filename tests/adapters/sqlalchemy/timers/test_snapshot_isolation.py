@@ -7,8 +7,8 @@ from sqlalchemy import orm
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app import Retry
-from tests.adapters.sqlalchemy.durable.service import Echo, an_app, on_postgresql, publish, states
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.service import Echo, an_app, on_postgresql, publish, states
+from tests.support.durable.workflow import (
     Begun,
     Moved,
     Parcel,

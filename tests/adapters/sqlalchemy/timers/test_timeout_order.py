@@ -13,8 +13,8 @@ from pragmatic_ddd_app.runtime import catching_up, timer_loop
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_pytest import OutboxTester
 from pragmatic_ddd_sqlalchemy.timers import firing, timeout_holds
-from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, change, on_every_database, rows
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.service import HOUR, TABLES, change, on_every_database, rows
+from tests.support.durable.workflow import (
     EVENTS,
     Begun,
     Moved,

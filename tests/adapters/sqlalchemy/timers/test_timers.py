@@ -18,7 +18,7 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_relay import RelayService
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     MILLISECOND,
     TABLES,
@@ -32,7 +32,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     timer_rows,
 )
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.workflow import (
     Parcel,
     fire,
     idle,
@@ -40,7 +40,7 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     outbox_events,
     timer_names,
 )
-from tests.adapters.sqlalchemy.statements import statements_of
+from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
 
 

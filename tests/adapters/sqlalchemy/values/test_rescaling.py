@@ -10,8 +10,8 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 
 from pragmatic_ddd_sqlalchemy import ExactDecimalType
-from tests.adapters.sqlalchemy.durable.service import on_servers
 from tests.adapters.sqlalchemy.values.channels import an_engine
+from tests.support.durable.service import on_servers
 from tests.support.warning_codes import warning_codes
 
 EXACT = ExactDecimalType(12, 2)

@@ -3,7 +3,7 @@ import pytest
 from pragmatic_ddd.application.inbox.arrival import arrival_of, fetched_arrival_of
 from pragmatic_ddd.ports import EventGap, EventPlace
 from pragmatic_ddd.ports.event_place import BEFORE_ALL
-from tests.unit.application.inbox.stories import OrderPaid, brought, paid
+from tests.support.inbox_stories import OrderPaid, brought, paid
 
 
 def test_an_arrival_is_built_from_its_message() -> None:

@@ -10,7 +10,7 @@ from pragmatic_ddd.application.outbox import EventEncoding, OutboxUnitOfWork
 from pragmatic_ddd.errors import AggregateNotFoundError
 from pragmatic_ddd_local import InMemoryOutboxStore, InMemoryRepository
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.unit.application.inbox.stories import OrderPaid, brought, paid, redriven
+from tests.support.inbox_stories import OrderPaid, brought, paid, redriven
 
 
 class Shipment(AggregateRoot, name="test.inbox.shipment"):

@@ -14,7 +14,7 @@ from pragmatic_ddd_local import (
     InMemoryWatermarkInbox,
 )
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.unit.application.inbox.stories import OrderPaid, OrderShipped, brought, history, paid
+from tests.support.inbox_stories import OrderPaid, OrderShipped, brought, history, paid
 
 
 @attrs.define

@@ -9,7 +9,7 @@ from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd.application.inbox import Fetch, once, once_by_state
 from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd_local import InMemoryWatermarkInbox
-from tests.unit.application.inbox.stories import history, paid
+from tests.support.inbox_stories import history, paid
 
 
 class Parcel(AggregateRoot, name="test.inbox.outages.parcel"):

@@ -6,7 +6,7 @@ from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import ConfigurationError
-from tests.unit.application.outbox.builders import seconds
+from tests.support.outbox_builders import seconds
 
 
 def test_the_defaults_are_those_of_the_documentation() -> None:

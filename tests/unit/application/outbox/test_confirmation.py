@@ -3,7 +3,7 @@ import queue
 
 from pragmatic_ddd.application.outbox import ConfirmationLoop
 from pragmatic_ddd.errors import InfrastructureError
-from tests.unit.application.outbox.builders import DEADLINE
+from tests.support.outbox_builders import DEADLINE
 
 
 def test_failed_rounds_are_logged_once_and_affect_only_readiness(caplog):

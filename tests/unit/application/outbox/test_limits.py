@@ -16,7 +16,7 @@ from pragmatic_ddd.ports.outbox import current_store_call
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, waits_for
 from pragmatic_ddd_local import CountingMetrics
-from tests.unit.application.outbox.builders import (
+from tests.support.outbox_builders import (
     DEADLINE,
     ConcurrentStore,
     a_message,

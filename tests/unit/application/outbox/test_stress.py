@@ -24,7 +24,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import OutboxMessage, OutboxStatus, Receipt, StoredMessage
 from pragmatic_ddd.testing.faults import ScriptedPublisher
-from tests.unit.application.outbox.builders import WatchedStore, a_message, eventually, seconds
+from tests.support.outbox_builders import WatchedStore, a_message, eventually, seconds
 
 _AGGREGATES = 12
 _WRITERS = 4

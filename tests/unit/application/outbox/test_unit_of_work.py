@@ -23,8 +23,8 @@ from pragmatic_ddd_local import (
     InMemoryRepository,
     InMemoryTransactionOperations,
 )
+from tests.support.outbox_builders import DEADLINE
 from tests.support.warning_codes import warning_codes
-from tests.unit.application.outbox.builders import DEADLINE
 
 
 class OrderPlaced(DomainEvent, name="shop.order.placed"):

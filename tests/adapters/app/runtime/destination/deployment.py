@@ -15,8 +15,8 @@ from pragmatic_ddd.application.outbox.destination import gate, rule
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application, Router
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
-from tests.adapters.sqlalchemy.durable.service import HOUR, Step, change, publish, rows
 from tests.support import servers
+from tests.support.durable.service import HOUR, Step, change, publish, rows
 from tests.support.waiting import eventually
 
 _URLS = {

@@ -17,8 +17,8 @@ from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from pragmatic_ddd_sqlalchemy.store.receipts import read_sends
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from tests.adapters.app.runtime.destination.deployment import is_refused
-from tests.adapters.sqlalchemy.durable.service import Step, on_postgresql, rows
 from tests.support.databases import user_with
+from tests.support.durable.service import Step, on_postgresql, rows
 from tests.support.waiting import eventually
 from tests.support.warning_codes import warning_codes
 

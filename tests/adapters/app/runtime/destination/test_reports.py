@@ -9,8 +9,8 @@ import pytest
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
 from tests.adapters.app.runtime.destination.deployment import is_refused
 from tests.adapters.cli.test_commands import cli, pytestmark
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import HOUR, change
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import HOUR, change
 from tests.support.waiting import eventually
 from tests.support.warning_codes import warning_codes
 

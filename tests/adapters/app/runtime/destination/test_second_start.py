@@ -13,7 +13,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox, SqlAlchemyOutboxStore, make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.store.destination import DestinationRow
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
-from tests.adapters.sqlalchemy.durable.service import Step, change, on_every_database
+from tests.support.durable.service import Step, change, on_every_database
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("redis")

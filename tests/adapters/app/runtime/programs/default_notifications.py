@@ -5,7 +5,7 @@ import multiprocessing
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.store import notifications
-from tests.adapters.sqlalchemy.durable.service import an_app, publish
+from tests.support.durable.service import an_app, publish
 
 # The application must live until the exit, as one at the top of a script does.
 applications = []

@@ -13,7 +13,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 import sqlalchemy as sa
 
 from pragmatic_ddd_cli import main
-from tests.adapters.sqlalchemy.durable.service import Step, an_app, publish, states
+from tests.support.durable.service import Step, an_app, publish, states
 from tests.support.waiting import eventually
 
 _FOREVER_SECONDS = 600

@@ -6,7 +6,7 @@ import sys
 import threading
 
 from pragmatic_ddd_rocketmq import leave_process
-from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager, unique
+from tests.support.shops.rocketmq import OrderPaid, an_event_manager, unique
 
 
 def _start(topic, group):

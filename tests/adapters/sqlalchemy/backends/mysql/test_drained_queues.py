@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import sqlalchemy as sa
 
-from tests.adapters.sqlalchemy.durable.service import TABLES, change, pass_time, rows
-from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, labels
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import TABLES, change, pass_time, rows
+from tests.support.durable.store_steps import claim, drain, events, labels
+from tests.support.sqlalchemy.statements import statements_of
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

@@ -13,8 +13,9 @@ from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus, Regis
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, an_app, change, rows, states
-from tests.adapters.sqlalchemy.durable.store_steps import (
+from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import HOUR, TABLES, an_app, change, rows, states
+from tests.support.durable.store_steps import (
     MAIL,
     SHIP,
     claim,
@@ -24,8 +25,7 @@ from tests.adapters.sqlalchemy.durable.store_steps import (
     labels,
     request_for,
 )
-from tests.adapters.sqlalchemy.statements import rows_read_on_mysql, statements_of
-from tests.support.databases import EVERY_DATABASE
+from tests.support.sqlalchemy.statements import rows_read_on_mysql, statements_of
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)

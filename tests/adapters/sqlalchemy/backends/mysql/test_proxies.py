@@ -13,7 +13,8 @@ from pragmatic_ddd_sqlalchemy.deliveries.selection import SubscriberSql
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryReference
 from pragmatic_ddd_sqlalchemy.primitives.sql import as_rows, column_names
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Note,
@@ -22,9 +23,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     pass_time,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, drain, events, finish
-from tests.adapters.sqlalchemy.durable.workflow import Parcel, fire, make_due, outbox_events
-from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.store_steps import claim, drain, events, finish
+from tests.support.durable.workflow import Parcel, fire, make_due, outbox_events
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)
 

@@ -9,11 +9,11 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports import Delivered
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.durable.service import Base, Step, an_app, rows
-from tests.adapters.sqlalchemy.durable.store_steps import events, finish, request_for
-from tests.adapters.sqlalchemy.durable.workflow import Parcel
-from tests.benchmarks.whole_path.proxy import CountingProxy, MysqlParser
+from tests.support.costs.proxy import CountingProxy, MysqlParser
 from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import Base, Step, an_app, rows
+from tests.support.durable.store_steps import events, finish, request_for
+from tests.support.durable.workflow import Parcel
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE[2:], indirect=True)

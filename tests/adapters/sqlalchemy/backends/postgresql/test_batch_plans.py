@@ -5,8 +5,8 @@ import pytest
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX
 from pragmatic_ddd_sqlalchemy.statements.batch_sql import BatchSql
-from tests.adapters.sqlalchemy.durable.service import TABLES, on_postgresql
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events
+from tests.support.durable.service import TABLES, on_postgresql
+from tests.support.durable.store_steps import claim, events
 
 _ROWS_READ = """
 SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables

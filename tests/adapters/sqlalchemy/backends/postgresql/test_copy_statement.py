@@ -16,8 +16,8 @@ from pragmatic_ddd.ports.outbox_copy import CopyRequest
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from pragmatic_ddd_sqlalchemy.backends.postgresql.copy_statement import _oldest_id
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
-from tests.adapters.sqlalchemy.deliveries.test_single_statements import WAITING_FOR_LOCK
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.backends.postgresql.test_single_statements import WAITING_FOR_LOCK
+from tests.support.durable.service import (
     GROUP,
     HOUR,
     MILLISECOND,
@@ -27,7 +27,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_postgresql,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, finish, request_for
+from tests.support.durable.store_steps import MAIL, SHIP, claim, finish, request_for
 from tests.support.waiting import eventually
 
 pytestmark = on_postgresql

@@ -21,7 +21,7 @@ from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table, outbox_table
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import DeliveryTransactions
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     PATIENCE,
     TABLES,
@@ -34,9 +34,9 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import SHIP, claim, events, labels
-from tests.adapters.sqlalchemy.durable.workflow import Parcel
-from tests.adapters.sqlalchemy.statements import statements_of
+from tests.support.durable.store_steps import SHIP, claim, events, labels
+from tests.support.durable.workflow import Parcel
+from tests.support.sqlalchemy.statements import statements_of
 from tests.support.waiting import eventually
 
 pytestmark = on_postgresql

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     Base,
@@ -19,7 +19,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import (
+from tests.support.durable.store_steps import (
     MAIL,
     SHIP,
     claim,

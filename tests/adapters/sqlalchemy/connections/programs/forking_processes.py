@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.connections import forking
 from tests.adapters.sqlalchemy.connections.process_shop import ProcessShop
 from tests.support.forked import exit_codes, in_child
-from tests.unit.application.outbox.builders import a_message, eventually, push, seconds
+from tests.support.outbox_builders import a_message, eventually, push, seconds
 
 shop = ProcessShop(
     pause_seconds=float(os.environ["PAUSE"]), shutdown_seconds=float(os.environ["SHUTDOWN"])

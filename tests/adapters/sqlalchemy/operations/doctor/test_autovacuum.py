@@ -8,10 +8,10 @@ import sqlalchemy as sa
 from pragmatic_ddd.testing.messages import A_MINUTE
 from pragmatic_ddd_sqlalchemy import outbox_table
 from pragmatic_ddd_sqlalchemy.backends.postgresql import autovacuum
-from tests.adapters.sqlalchemy.durable.service import Base, Step, an_app, on_postgresql, rows
-from tests.adapters.sqlalchemy.durable.store_steps import claim
 from tests.adapters.sqlalchemy.operations.shop import Shop
 from tests.services.disposable import disposable
+from tests.support.durable.service import Base, Step, an_app, on_postgresql, rows
+from tests.support.durable.store_steps import claim
 from tests.support.script import ROOT
 from tests.support.waiting import eventually
 

@@ -12,9 +12,9 @@ from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from pragmatic_ddd_sqlalchemy.operations.doctor import delivery_samples
 from pragmatic_ddd_sqlalchemy.operations.doctor.checks import CHECKS
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.fixtures import transactions
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.fixtures import transactions
+from tests.support.durable.service import (
     GROUP,
     HOUR,
     MILLISECOND,
@@ -27,8 +27,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     on_every_database,
     plain_app,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import events
-from tests.adapters.sqlalchemy.durable.workflow import Begun, a_saga_app, idle, send
+from tests.support.durable.store_steps import events
+from tests.support.durable.workflow import Begun, a_saga_app, idle, send
 from tests.support.waiting import eventually
 
 __all__ = ["transactions"]

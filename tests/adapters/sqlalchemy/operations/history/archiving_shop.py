@@ -8,9 +8,9 @@ import sqlalchemy as sa
 from pragmatic_ddd.testing.messages import delivered, failed
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
 from pragmatic_ddd_sqlalchemy.tables import DDL
-from tests.adapters.sqlalchemy.durable.service import HOUR, Base
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events, finish
 from tests.adapters.sqlalchemy.operations.shop import DEAD, Shop
+from tests.support.durable.service import HOUR, Base
+from tests.support.durable.store_steps import claim, events, finish
 
 ARCHIVE = outbox_archive_table(sa.MetaData())
 SECRET_FAILURE = attrs.evolve(DEAD, error="secret-a", traceback="secret-a", saga_key="secret-a")

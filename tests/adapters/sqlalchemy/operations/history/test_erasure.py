@@ -13,7 +13,11 @@ from pragmatic_ddd_sqlalchemy.deliveries.changes import DeliveryChanges
 from pragmatic_ddd_sqlalchemy.operations.history import aggregate_rows, erasure
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.history.archiving_shop import (
+    SECRET_FAILURE,
+    secret_events,
+)
+from tests.support.durable.service import (
     HOUR,
     TABLES,
     change,
@@ -21,8 +25,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     rows,
     states,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import MAIL, SHIP, claim, finish, labels
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.store_steps import MAIL, SHIP, claim, finish, labels
+from tests.support.durable.workflow import (
     Begun,
     Moved,
     a_saga_app,
@@ -30,10 +34,6 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     logs,
     make_due,
     send,
-)
-from tests.adapters.sqlalchemy.operations.history.archiving_shop import (
-    SECRET_FAILURE,
-    secret_events,
 )
 
 UNORDERED = attrs.evolve(SHIP, is_ordered=False)

@@ -5,11 +5,11 @@ import pytest
 import sqlalchemy as sa
 
 from tests.adapters.cli.test_commands import on
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import Step, on_every_database
-from tests.adapters.sqlalchemy.durable.store_steps import SHIP
-from tests.adapters.sqlalchemy.durable.workflow import Parcel
 from tests.adapters.sqlalchemy.operations.history.archiving_shop import ARCHIVE
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import Step, on_every_database
+from tests.support.durable.store_steps import SHIP
+from tests.support.durable.workflow import Parcel
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 

@@ -5,9 +5,9 @@ import uuid
 import attrs
 import pytest
 
-from tests.adapters.sqlalchemy.durable.service import on_every_database
-from tests.adapters.sqlalchemy.durable.store_steps import SHIP
 from tests.adapters.sqlalchemy.operations.history.archiving_shop import secret_events
+from tests.support.durable.service import on_every_database
+from tests.support.durable.store_steps import SHIP
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 

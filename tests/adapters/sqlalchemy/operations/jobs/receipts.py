@@ -5,7 +5,7 @@ import threading
 import attrs
 
 from pragmatic_ddd_app import Job, MessageContext, Retry, Router, enqueue
-from tests.adapters.sqlalchemy.durable.service import PATIENCE, an_app
+from tests.support.durable.service import PATIENCE, an_app
 
 SLOW_ORDER = 999
 

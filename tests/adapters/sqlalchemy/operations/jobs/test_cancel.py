@@ -30,7 +30,9 @@ from pragmatic_ddd_sqlalchemy.operations.jobs import cancel as cancel_module
 from pragmatic_ddd_sqlalchemy.operations.jobs.cancel import JobCancellation
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 from pragmatic_ddd_sqlalchemy.timers.firing import TimerFiring
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
+from tests.support.databases import user_with
+from tests.support.durable.service import (
     GROUP,
     HOUR,
     PATIENCE,
@@ -44,9 +46,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, finish
-from tests.adapters.sqlalchemy.operations.moving.test_moves import slow_on_servers
-from tests.support.databases import user_with
+from tests.support.durable.store_steps import claim, finish
 from tests.support.waiting import eventually
 
 WHY = {"by": "ops", "reason": "mistake"}

@@ -3,9 +3,9 @@
 import pytest
 
 from pragmatic_ddd_sqlalchemy.operations.jobs import search
-from tests.adapters.sqlalchemy.durable.service import HOUR, TABLES, change, on_postgresql
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
 from tests.support.databases import user_with
+from tests.support.durable.service import HOUR, TABLES, change, on_postgresql
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 

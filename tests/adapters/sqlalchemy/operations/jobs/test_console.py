@@ -5,10 +5,10 @@ import re
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.jobs import search
-from tests.adapters.console.visitor import text_of, visitor_of
-from tests.adapters.sqlalchemy.durable.service import GROUP, HOUR, publish
-from tests.adapters.sqlalchemy.durable.store_steps import events
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
+from tests.support.console_visitor import text_of, visitor_of
+from tests.support.durable.service import GROUP, HOUR, publish
+from tests.support.durable.store_steps import events
 
 JOB = "shop.send-receipt"
 MAIL = f"subscriber=mail&consumer_group={GROUP}"

@@ -8,7 +8,10 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import JobOperations, SubscriberOperations
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.adapters.sqlalchemy.operations.jobs.receipts import SLOW_ORDER, SendReceipt
+from tests.adapters.sqlalchemy.operations.shop import RETRY
+from tests.support.databases import user_with
+from tests.support.durable.service import (
     HOUR,
     change,
     on_every_database,
@@ -17,10 +20,7 @@ from tests.adapters.sqlalchemy.durable.service import (
     plain_app,
     publish,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events
-from tests.adapters.sqlalchemy.operations.jobs.receipts import SLOW_ORDER, SendReceipt
-from tests.adapters.sqlalchemy.operations.shop import RETRY
-from tests.support.databases import user_with
+from tests.support.durable.store_steps import claim, events
 from tests.support.waiting import eventually
 
 

@@ -4,8 +4,8 @@ import pytest
 
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_sqlalchemy.operations import JobOperations
-from tests.adapters.sqlalchemy.durable.service import TABLES, change, on_every_database, publish
 from tests.adapters.sqlalchemy.operations.jobs.receipts import Receipts, SendReceipt
+from tests.support.durable.service import TABLES, change, on_every_database, publish
 
 
 @on_every_database

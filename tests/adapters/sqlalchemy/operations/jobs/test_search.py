@@ -10,8 +10,8 @@ from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs import search
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import FieldFilter, parse_fields
 from pragmatic_ddd_sqlalchemy.tables import ERASED
-from tests.adapters.sqlalchemy.durable.service import HOUR, change, on_every_database
 from tests.adapters.sqlalchemy.operations.jobs.receipts import SendReceipt
+from tests.support.durable.service import HOUR, change, on_every_database
 
 AWKWARD = 'Zoë "100%_" \\ <b>\x1b'
 

@@ -3,9 +3,6 @@
 import pytest
 
 from pragmatic_ddd_sqlalchemy.operations.moving.move import SubscriberMove
-from tests.adapters.sqlalchemy.durable.service import GROUP, PLAIN_GROUP, plain_app, rows
-from tests.adapters.sqlalchemy.durable.store_steps import finish
-from tests.adapters.sqlalchemy.durable.workflow import Begun, Trip, a_saga_app, idle, send
 from tests.adapters.sqlalchemy.operations.moving.test_moves import (
     BROKER,
     RENAME,
@@ -23,6 +20,9 @@ from tests.adapters.sqlalchemy.operations.moving.test_moves import (
     store_of,
     take,
 )
+from tests.support.durable.service import GROUP, PLAIN_GROUP, plain_app, rows
+from tests.support.durable.store_steps import finish
+from tests.support.durable.workflow import Begun, Trip, a_saga_app, idle, send
 
 __all__ = ["cli", "command", "pytestmark", "release", "renamed_saga_app", "store_of"]
 

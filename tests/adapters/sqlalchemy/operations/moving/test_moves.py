@@ -26,7 +26,8 @@ from pragmatic_ddd_sqlalchemy.operations.moving import deliveries, sagas
 from pragmatic_ddd_sqlalchemy.read_models.states import ReadModelPhase, start_of
 from tests.adapters.app.handlers.test_handler_timeouts import ASYNC_DRIVERS
 from tests.adapters.cli.test_commands import cli
-from tests.adapters.sqlalchemy.durable.service import (
+from tests.support.databases import EVERY_DATABASE
+from tests.support.durable.service import (
     GROUP,
     HOUR,
     PLAIN_GROUP,
@@ -43,8 +44,8 @@ from tests.adapters.sqlalchemy.durable.service import (
     publish,
     rows,
 )
-from tests.adapters.sqlalchemy.durable.store_steps import claim, events, finish, labels
-from tests.adapters.sqlalchemy.durable.workflow import (
+from tests.support.durable.store_steps import claim, events, finish, labels
+from tests.support.durable.workflow import (
     Begun,
     Moved,
     Trip,
@@ -54,7 +55,6 @@ from tests.adapters.sqlalchemy.durable.workflow import (
     make_due,
     send,
 )
-from tests.support.databases import EVERY_DATABASE
 from tests.support.waiting import eventually
 
 __all__ = ["cli"]

@@ -5,7 +5,7 @@ import os
 
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from tests.adapters.sqlalchemy.durable.service import Echo, Note, Step, an_app, record
+from tests.support.durable.service import Echo, Note, Step, an_app, record
 
 app = an_app(create_async_engine(os.environ["URL"]))
 

@@ -19,8 +19,8 @@ from pragmatic_ddd_sqlalchemy import (
     create_sqlite_engine,
     make_sqlite_safe,
 )
-from tests.adapters.sqlalchemy.models import Line, Order, order_table
-from tests.adapters.sqlalchemy.shop import RecordingEagerPath, sqlite_shop
+from tests.support.sqlalchemy.models import Line, Order, order_table
+from tests.support.sqlalchemy.shop import RecordingEagerPath, sqlite_shop
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import make_sqlite_safe
-from tests.adapters.sqlalchemy.databases import shop
-from tests.adapters.sqlalchemy.models import Happened, Order, Ticket
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.databases import shop
+from tests.support.sqlalchemy.models import Happened, Order, Ticket
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["shop"]
 

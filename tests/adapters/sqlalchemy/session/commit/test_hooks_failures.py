@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session, scoped_session
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitsOfWork
-from tests.adapters.sqlalchemy.databases import any_shop
-from tests.adapters.sqlalchemy.models import PREFIX, Order
-from tests.adapters.sqlalchemy.shop import Shop, shop_on
+from tests.support.sqlalchemy.databases import any_shop
+from tests.support.sqlalchemy.models import PREFIX, Order
+from tests.support.sqlalchemy.shop import Shop, shop_on
 
 __all__ = ["any_shop"]
 

@@ -11,8 +11,8 @@ from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.errors import EventSerializationError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import (
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import (
     Happened,
     Order,
     OrderPaid,
@@ -20,7 +20,7 @@ from tests.adapters.sqlalchemy.models import (
     Ticket,
     outbox_message,
 )
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

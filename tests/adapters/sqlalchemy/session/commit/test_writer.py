@@ -7,14 +7,14 @@ import sqlalchemy as sa
 from sqlalchemy.orm import sessionmaker
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import (
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import (
     Line,
     Order,
     OrderPaid,
     order_table,
 )
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

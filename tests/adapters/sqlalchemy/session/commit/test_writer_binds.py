@@ -10,8 +10,8 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import (
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import (
     Happened,
     Note,
     Order,
@@ -19,7 +19,7 @@ from tests.adapters.sqlalchemy.models import (
     metadata,
     outbox_message,
 )
-from tests.adapters.sqlalchemy.shop import Shop, shop_on
+from tests.support.sqlalchemy.shop import Shop, shop_on
 
 __all__ = ["any_shop", "shop"]
 

@@ -14,10 +14,10 @@ from pragmatic_ddd.ports import Reservation, StoredMessage
 from pragmatic_ddd_sqlalchemy.connections.engine import create_memory_engine, create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import Order
-from tests.adapters.sqlalchemy.shop import RecordingEagerPath, Shop
 from tests.support.script import run_program
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import Order
+from tests.support.sqlalchemy.shop import RecordingEagerPath, Shop
 
 __all__ = ["any_shop", "shop"]
 
@@ -196,7 +196,7 @@ def test_a_process_that_dies_right_after_the_commit_has_stored_its_event(
     shop: Shop, tmp_path: Path
 ) -> None:
     died = run_program(
-        "tests.adapters.sqlalchemy.session.programs.writer_eager:die_after_the_commit",
+        "tests.adapters.sqlalchemy.session.commit.programs.writer_eager:die_after_the_commit",
         tmp_path / "mortal.db",
     )
     assert died.returncode == -signal.SIGKILL, died.stderr

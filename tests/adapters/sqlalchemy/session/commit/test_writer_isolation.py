@@ -6,9 +6,9 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports import Delivered
-from tests.adapters.sqlalchemy.models import Counter, Happened
-from tests.adapters.sqlalchemy.shop import Shop, shop_at
 from tests.support import servers
+from tests.support.sqlalchemy.models import Counter, Happened
+from tests.support.sqlalchemy.shop import Shop, shop_at
 
 
 @pytest.fixture(params=["READ COMMITTED", "REPEATABLE READ"])

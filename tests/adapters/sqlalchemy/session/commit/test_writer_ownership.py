@@ -8,8 +8,8 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.errors import ForeignEventError, OutboxStoreError
-from tests.adapters.sqlalchemy.databases import any_shop
-from tests.adapters.sqlalchemy.models import Happened, Parcel
+from tests.support.sqlalchemy.databases import any_shop
+from tests.support.sqlalchemy.models import Happened, Parcel
 
 __all__ = ["any_shop"]
 

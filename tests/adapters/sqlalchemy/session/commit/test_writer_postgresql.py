@@ -17,7 +17,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import OutboxStoreError
-from tests.adapters.sqlalchemy.models import (
+from tests.support.sqlalchemy.models import (
     Order,
     OrderPaid,
     line_table,
@@ -25,7 +25,7 @@ from tests.adapters.sqlalchemy.models import (
     order_table,
     outbox_message,
 )
-from tests.adapters.sqlalchemy.shop import Shop, shop_on
+from tests.support.sqlalchemy.shop import Shop, shop_on
 
 pytestmark = pytest.mark.service("postgresql")
 

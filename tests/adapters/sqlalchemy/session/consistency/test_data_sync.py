@@ -6,9 +6,9 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy import Repository, SqlAlchemyUnitsOfWork
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import Counter, Happened, Line, Order, Parcel, Shipment
 from tests.adapters.sqlalchemy.theatre import Extra, Remark, Seat, Show, any_theatre
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import Counter, Happened, Line, Order, Parcel, Shipment
 
 __all__ = ["any_shop", "any_theatre", "shop"]
 

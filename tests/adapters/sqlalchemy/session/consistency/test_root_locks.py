@@ -10,8 +10,6 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import make_sqlite_safe
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.adapters.sqlalchemy.theatre import (
     Entry,
     Extra,
@@ -26,6 +24,8 @@ from tests.adapters.sqlalchemy.theatre import (
     any_theatre,
     theatre,
 )
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.statements import statements_of
 
 __all__ = ["any_shop", "any_theatre", "shop", "theatre"]
 

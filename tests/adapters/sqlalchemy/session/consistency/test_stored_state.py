@@ -11,9 +11,9 @@ import pragmatic_ddd_sqlalchemy as db
 from pragmatic_ddd.application.command_executor import CommandExecutor
 from pragmatic_ddd.domain import EntityRule, MessageCode, RuleItem
 from pragmatic_ddd.errors import BrokenRuleAggregateError, ConcurrencyError, UnitOfWorkError
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.adapters.sqlalchemy.theatre import Extra, Seat, Show, any_theatre, theatre
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.statements import statements_of
 
 __all__ = ["any_shop", "any_theatre", "shop", "theatre"]
 

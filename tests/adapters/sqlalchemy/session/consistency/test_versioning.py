@@ -4,8 +4,8 @@ import logging
 
 import pytest
 
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import (
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import (
     Badge,
     Booking,
     Counter,
@@ -15,7 +15,7 @@ from tests.adapters.sqlalchemy.models import (
     Note,
     Ticket,
 )
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

@@ -27,8 +27,8 @@ from pragmatic_ddd_app import (
 from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import ValueObjectType, stored_state
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
-from tests.adapters.sqlalchemy.durable.service import on_every_database, rows
 from tests.support.calls import count_calls
+from tests.support.durable.service import on_every_database, rows
 
 
 class Changed(DomainEvent, name="mutations.changed"):

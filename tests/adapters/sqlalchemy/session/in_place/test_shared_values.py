@@ -12,7 +12,7 @@ from sqlalchemy.ext.mutable import Mutable, MutableDict
 from pragmatic_ddd import invariant
 from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Versioned
-from tests.adapters.sqlalchemy.statements import statements_of
+from tests.support.sqlalchemy.statements import statements_of
 
 
 class LoggedIn(DomainEvent, name="shared.user.logged-in"):

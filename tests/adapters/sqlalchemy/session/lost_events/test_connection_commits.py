@@ -7,9 +7,9 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import Happened, Order, outbox_message
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import Happened, Order, outbox_message
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

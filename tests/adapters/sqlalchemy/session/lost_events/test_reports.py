@@ -12,9 +12,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import PREFIX, Order, metadata
-from tests.adapters.sqlalchemy.shop import shop_on
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import PREFIX, Order, metadata
+from tests.support.sqlalchemy.shop import shop_on
 
 __all__ = ["any_shop", "shop"]
 

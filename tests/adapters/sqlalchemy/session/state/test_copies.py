@@ -6,8 +6,8 @@ import pickle
 import pytest
 from sqlalchemy.orm import make_transient
 
-from tests.adapters.sqlalchemy.databases import shop
-from tests.adapters.sqlalchemy.models import Order, Ticket
+from tests.support.sqlalchemy.databases import shop
+from tests.support.sqlalchemy.models import Order, Ticket
 
 __all__ = ["shop"]
 

@@ -5,9 +5,9 @@ from sqlalchemy import event
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session, sessionmaker
 
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import Happened, Order, Ticket
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import Happened, Order, Ticket
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

@@ -16,8 +16,8 @@ from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyUnitsOfWork,
     Versioned,
 )
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import PREFIX, Booking, Happened
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import PREFIX, Booking, Happened
 
 __all__ = ["any_shop", "shop"]
 

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pragmatic_ddd import IUnitOfWork
 from pragmatic_ddd_app import AggregateRoot, Application, DomainEvent, Retry, Versioned, commands_in
 from pragmatic_ddd_sqlalchemy.primitives.misuse import misuse
-from tests.adapters.sqlalchemy.durable.service import rows
+from tests.support.durable.service import rows
 
 PATIENCE = dt.timedelta(seconds=30)
 

@@ -8,8 +8,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import make_transient, make_transient_to_detached
 
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import (
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import (
     Happened,
     Note,
     Order,
@@ -20,7 +20,7 @@ from tests.adapters.sqlalchemy.models import (
     Shipment,
     order_table,
 )
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

@@ -10,7 +10,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd_app import AggregateRoot, Versioned, invariant
-from tests.adapters.sqlalchemy.session.programs.tracking_entries import (
+from tests.adapters.sqlalchemy.session.tracking.programs.tracking_entries import (
     Box,
     Checked,
     Crate,
@@ -196,7 +196,7 @@ def test_loading_an_unrelated_class_with_an_invariant_is_rejected(session):
 @pytest.mark.extended
 def test_an_application_tracks_configured_classes_and_spares_unrelated_ones(tmp_path):
     result = run_program(
-        "tests.adapters.sqlalchemy.session.programs.tracking_entries"
+        "tests.adapters.sqlalchemy.session.tracking.programs.tracking_entries"
         ":configure_before_the_application",
         f"sqlite:///{tmp_path}/store.db",
     )

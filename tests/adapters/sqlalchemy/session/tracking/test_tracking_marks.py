@@ -9,8 +9,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, registry
 
 from pragmatic_ddd.domain import AggregateRoot, EntityOperation, OperationRegistry
-from tests.adapters.sqlalchemy.models import Happened, Order
-from tests.adapters.sqlalchemy.shop import Shop, sqlite_shop
+from tests.support.sqlalchemy.models import Happened, Order
+from tests.support.sqlalchemy.shop import Shop, sqlite_shop
 
 NOON = dt.datetime(2026, 3, 1, 12, tzinfo=dt.UTC)
 

@@ -5,9 +5,9 @@ import gc
 import pytest
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from tests.adapters.sqlalchemy.databases import any_shop, shop
-from tests.adapters.sqlalchemy.models import Happened, Order, Parcel, Shipment, Ticket
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy.databases import any_shop, shop
+from tests.support.sqlalchemy.models import Happened, Order, Parcel, Shipment, Ticket
+from tests.support.sqlalchemy.shop import Shop
 
 __all__ = ["any_shop", "shop"]
 

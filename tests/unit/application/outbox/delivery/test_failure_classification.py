@@ -13,7 +13,7 @@ from pragmatic_ddd.errors import (
     EventUnconfirmedError,
     OutboxSchemaError,
 )
-from tests.unit.application.outbox.builders import seconds
+from tests.support.outbox_builders import seconds
 
 
 @attrs.define

@@ -7,7 +7,7 @@ from pragmatic_ddd.errors import PartitionUnavailableError
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.faults import ScriptedPublisher, unavailable
 from pragmatic_ddd_local import InMemoryOutboxStore
-from tests.unit.application.outbox.builders import a_message, seconds, sent_by
+from tests.support.outbox_builders import a_message, seconds, sent_by
 
 
 def one_broker_is_down(message, confirm):

@@ -8,7 +8,7 @@ from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, Delivered, FailedTry, OutboxStatus, PublishPath
 from pragmatic_ddd_local import CountingMetrics
-from tests.unit.application.outbox.builders import (
+from tests.support.outbox_builders import (
     WatchedStore,
     a_message,
     failing,

@@ -28,7 +28,7 @@ from pragmatic_ddd.testing.faults import (
     waits_for,
 )
 from pragmatic_ddd_local import CountingMetrics
-from tests.unit.application.outbox.builders import (
+from tests.support.outbox_builders import (
     DEADLINE,
     a_claim,
     deliver_all,

@@ -24,7 +24,7 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
-from tests.unit.application.outbox.builders import a_claim, deliver_all, seconds
+from tests.support.outbox_builders import a_claim, deliver_all, seconds
 
 
 @attrs.define

@@ -17,7 +17,7 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import OutboxStatus, PublishPath, Receipt
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
-from tests.unit.application.outbox.builders import (
+from tests.support.outbox_builders import (
     DEADLINE,
     a_claim,
     a_message,

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watchdog
-from tests.unit.application.outbox.builders import eventually
+from tests.support.outbox_builders import eventually
 
 
 def test_a_failed_callback_is_logged_and_later_calls_are_still_watched(caplog):

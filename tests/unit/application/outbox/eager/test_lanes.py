@@ -2,7 +2,7 @@
 
 from pragmatic_ddd.application.outbox.eager.lanes import Lane
 from tests.support.calls import count_calls
-from tests.unit.application.outbox.builders import a_claim, owned, unowned
+from tests.support.outbox_builders import a_claim, owned, unowned
 
 
 def a_lane(*, give_up_at: float = 30.0) -> Lane:

@@ -10,7 +10,7 @@ from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.application.outbox.eager.lanes import FinishedLane, Lane
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.ports import ClaimedMessage, Delivered, FailedTry, StoredMessage
-from tests.unit.application.outbox.builders import DEADLINE, a_claim, owned, unowned
+from tests.support.outbox_builders import DEADLINE, a_claim, owned, unowned
 
 LONG = 30.0
 

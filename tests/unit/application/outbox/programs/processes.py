@@ -16,7 +16,7 @@ from pragmatic_ddd.application.outbox import (
 from pragmatic_ddd.testing.faults import ScriptedPublisher, waits_for
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
 from tests.support.forked import exit_codes, in_child
-from tests.unit.application.outbox.builders import a_message, eventually, push, seconds
+from tests.support.outbox_builders import a_message, eventually, push, seconds
 
 TIMEOUT = float(os.environ["TIMEOUT"])
 

@@ -17,7 +17,7 @@ from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, OutboxStatus, Rec
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.faults import ScriptedPublisher, unavailable
 from pragmatic_ddd.testing.messages import A_MINUTE
-from tests.unit.application.outbox.builders import (
+from tests.support.outbox_builders import (
     DEADLINE,
     ConcurrentStore,
     Gate,

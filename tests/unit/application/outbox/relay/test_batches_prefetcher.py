@@ -9,7 +9,7 @@ from pragmatic_ddd.application.outbox.relay.batches import BatchPrefetcher
 from pragmatic_ddd.application.threads import Task, start_task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage
-from tests.unit.application.outbox.builders import (
+from tests.support.outbox_builders import (
     DEADLINE,
     a_message,
     ctrl_c_at_wait,

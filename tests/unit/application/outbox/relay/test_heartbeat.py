@@ -11,7 +11,7 @@ from pragmatic_ddd.application.outbox.relay import heartbeat
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes, unavailable, waits_for
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
-from tests.unit.application.outbox.builders import a_message, eventually, seconds
+from tests.support.outbox_builders import a_message, eventually, seconds
 
 _STALL = 0.25
 

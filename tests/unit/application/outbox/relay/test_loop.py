@@ -26,7 +26,7 @@ from pragmatic_ddd.ports import (
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, rejects, unavailable, waits_for
 from pragmatic_ddd_local import CountingMetrics
-from tests.unit.application.outbox.builders import (
+from tests.support.outbox_builders import (
     DEADLINE,
     Gate,
     WatchedStore,

@@ -8,7 +8,7 @@ from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import Backlog
 from pragmatic_ddd_local import CountingMetrics
-from tests.unit.application.outbox.builders import WatchedStore
+from tests.support.outbox_builders import WatchedStore
 
 
 class CountingStore(WatchedStore):

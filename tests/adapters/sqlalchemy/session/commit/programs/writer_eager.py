@@ -5,8 +5,8 @@ import os
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
-from tests.adapters.sqlalchemy import models
-from tests.adapters.sqlalchemy.shop import Shop
+from tests.support.sqlalchemy import models
+from tests.support.sqlalchemy.shop import Shop
 
 
 def die_after_the_commit(file):
