@@ -13,7 +13,7 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 
 from pragmatic_ddd_sqlalchemy.migrations import create_tables
-from tests.adapters.sqlalchemy.test_migrations import every_table
+from tests.support.sqlalchemy.tables import every_table
 
 
 def offline_sql(dialect_name):

@@ -1,21 +1,16 @@
 """Every pooled database connection goes silent at once, while new connections work."""
 
-import contextlib
 import datetime as dt
 import time
-
-import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.ports import OutboxMessage, Reservation
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_local import CountingMetrics
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests.acceptance.faults.figures import Figures
 from tests.support.databases import mariadb_engine, outbox_database, postgresql_engine
-from tests.support.tcp_gate import TcpGate
+from tests.support.sqlalchemy.gated_store import behind_a_gate
 
-POOL_SIZE = 5
 _AGGREGATES = 4
 _EVENTS = 20
 _PATIENCE_SECONDS = 90
@@ -44,26 +39,6 @@ def run(*, quick):
     figures["recovery_allowed_s"] = lease.total_seconds()
     figures.expect_at_most("recovery_s", lease.total_seconds())
     return {**figures, "scenarios": scenarios}
-
-
-@contextlib.contextmanager
-def behind_a_gate(database, **options):
-    """Yield a gate, and a store whose full pool of connections passes through it."""
-    url = database.engine.url
-    with TcpGate((url.host, url.port)) as gate:
-        engine = sa.create_engine(
-            url.set(host="127.0.0.1", port=gate.port),
-            pool_size=POOL_SIZE,
-            max_overflow=0,
-            connect_args=_without_tls(url.get_driver_name()),
-            **options,
-        )
-        for connection in [engine.connect() for _ in range(POOL_SIZE)]:
-            connection.close()
-        try:
-            yield gate, SqlAlchemyOutboxStore(engine, database.table)
-        finally:
-            engine.dispose()
 
 
 def play(database, moment, config):
@@ -99,12 +74,6 @@ def play(database, moment, config):
     if not (figures["silenced"] and metrics.count("relay_failed")):
         figures.complain("no connection went silent, or no failure was counted")
     return figures
-
-
-def _without_tls(driver):
-    """The gate has to read the requests."""
-    options = {"pymysql": {"ssl_disabled": True}, "pg8000": {"ssl_context": False}}
-    return options.get(driver, {"sslmode": "disable"})
 
 
 def _unsent(store):

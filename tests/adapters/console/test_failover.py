@@ -3,10 +3,10 @@
 import pytest
 
 from pragmatic_ddd_console import workers
-from tests.acceptance.faults.silent_database import behind_a_gate
 from tests.support.console_visitor import visitor_of
 from tests.support.databases import outbox_database, postgresql_engine
 from tests.support.outbox_builders import eventually
+from tests.support.sqlalchemy.gated_store import behind_a_gate
 
 pytestmark = pytest.mark.service("postgresql")
 

@@ -10,6 +10,7 @@ import pragmatic_ddd_sqlalchemy as library
 from pragmatic_ddd_sqlalchemy.migrations import create_tables, drop_tables
 from tests.adapters.sqlalchemy.test_autogenerate import Project, check_cycle, database, live_ddl
 from tests.support.databases import EVERY_DATABASE, is_mysql
+from tests.support.sqlalchemy.tables import every_table
 
 _NAMING = {
     "ix": "ix_%(column_0_label)s",
@@ -31,15 +32,6 @@ def upgrade():
 def downgrade():
     drop_tables(*{names!r}, schema={schema!r})
 """
-
-
-def every_table(**options):
-    """Return a metadata with the tables of all public definitions, including future ones."""
-    metadata = sa.MetaData(**options)
-    for name in library.__all__:
-        if name.endswith(("_table", "_tables")):
-            getattr(library, name)(metadata)
-    return metadata
 
 
 def write_revision(project, metadata):

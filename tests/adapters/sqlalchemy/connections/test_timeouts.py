@@ -12,10 +12,11 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_sqlalchemy.backends.interfaces.server import optional_statements
 from pragmatic_ddd_sqlalchemy.backends.selection import server_of
 from pragmatic_ddd_sqlalchemy.connections.timeouts import _session_of, _terminate
-from tests.acceptance.faults.silent_database import MOMENTS, behind_a_gate, play
+from tests.acceptance.faults.silent_database import MOMENTS, play
 from tests.support import servers
 from tests.support.databases import mariadb_engine, outbox_database
 from tests.support.outbox_builders import a_message, eventually, seconds
+from tests.support.sqlalchemy.gated_store import behind_a_gate
 
 _CONFIG = OutboxRelayConfig(
     store_timeout=seconds(0.5), lease=seconds(20), poll_interval=seconds(0.1)

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.benchmarks.statements import of_clean_round, of_troubled_round, without_opening
 from tests.support.costs.application import Application, ReservationOnly
 from tests.support.costs.databases import BenchDatabase, bench_database
 from tests.support.costs.fill import Rows, refill
 from tests.support.costs.orders import Order, OrderChanged
 from tests.support.costs.publisher import NoPublisher
+from tests.support.costs.rounds import of_clean_round, of_troubled_round, without_opening
 from tests.support.sqlalchemy.databases import EVERY_DATABASE
 from tests.support.sqlalchemy.statements import statements_of
 

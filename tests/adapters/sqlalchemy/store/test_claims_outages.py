@@ -12,10 +12,10 @@ from pragmatic_ddd.ports import Delivered, OutboxStatus, Reservation
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections import outages
-from tests.acceptance.faults.silent_database import behind_a_gate
 from tests.services.disposable import disposable
 from tests.support.databases import EVERY_DATABASE, outbox_database
 from tests.support.outbox_builders import a_message, eventually, seconds
+from tests.support.sqlalchemy.gated_store import behind_a_gate
 from tests.support.sqlalchemy.outboxes import engine_of
 
 _LEASE = seconds(600)
