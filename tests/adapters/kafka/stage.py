@@ -9,13 +9,8 @@ from typing import Any
 import attrs
 
 from pragmatic_ddd_kafka import KafkaEventManager
-from tests.support.shops.kafka import (
-    OrderPaid,
-    Topics,
-    a_stored_event,
-    an_event_manager,
-    eventually,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import Topics, a_stored_event, an_event_manager, eventually
 
 Before = Callable[[OrderPaid], object]
 

@@ -10,15 +10,8 @@ import pytest
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka import KafkaEventManager
 from pragmatic_ddd_kafka.client import oauth_properties
-from tests.support.shops.kafka import (
-    OrderPaid,
-    ShopSerializer,
-    Topics,
-    a_config,
-    eventually,
-    topics_of,
-    unique,
-)
+from tests.support.shops.events import OrderPaid, ShopSerializer
+from tests.support.shops.kafka import Topics, a_config, eventually, topics_of, unique
 
 OAUTH = {"security_protocol": "sasl_plaintext", "sasl_mechanism": "OAUTHBEARER"}
 

@@ -11,7 +11,8 @@ import pytest
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka import KafkaConfig, KafkaEventManager
-from tests.support.shops.kafka import ShopSerializer, topics_of
+from tests.support.shops.events import ShopSerializer
+from tests.support.shops.kafka import topics_of
 
 
 def bound(**settings: str) -> KafkaConfig:

@@ -11,14 +11,8 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.subscribers import Delivery
 from pragmatic_ddd_kafka import KafkaEventManager
 from tests.adapters.kafka.stage import Stage
-from tests.support.shops.kafka import (
-    OrderPaid,
-    an_event_manager,
-    eventually,
-    headers,
-    unique,
-    values,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import an_event_manager, eventually, headers, unique, values
 
 pytestmark = pytest.mark.service("kafka")
 

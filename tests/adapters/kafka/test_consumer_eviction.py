@@ -17,7 +17,8 @@ from tests.adapters.kafka.stage import Stage
 from tests.services.process import freeze
 from tests.services.service import Service
 from tests.support.script import ROOT, child_environment, command_for, needs_proc
-from tests.support.shops.kafka import OrderPaid, Topics, an_event_manager, eventually
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import Topics, an_event_manager, eventually
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(120)]
 

@@ -10,7 +10,8 @@ from collections import deque
 import pytest
 
 from tests.adapters.kafka.stage import Stage
-from tests.support.shops.kafka import OrderPaid, eventually
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import eventually
 
 pytestmark = pytest.mark.service("kafka")
 

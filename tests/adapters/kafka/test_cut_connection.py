@@ -10,8 +10,8 @@ import pytest
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_kafka import KafkaEventManager
 from tests.adapters.kafka.gated_broker import GatedBroker
+from tests.support.shops.events import OrderPaid
 from tests.support.shops.kafka import (
-    OrderPaid,
     Topics,
     a_stored_event,
     an_event_manager,

@@ -13,8 +13,8 @@ from tests.adapters.kafka.test_broker_contract import KafkaUnderTest
 from tests.adapters.kafka.test_permissions import allow_topic
 from tests.broker_suites.dead_letter_queues import DeadLetterQueueTests, ids_of, no_progress
 from tests.support import servers
+from tests.support.shops.events import OrderPaid
 from tests.support.shops.kafka import (
-    OrderPaid,
     a_config,
     an_event_manager,
     as_user,

@@ -14,14 +14,8 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import IPipelinedEventPublisher, Receipt
 from pragmatic_ddd_kafka import KafkaEventManager, KafkaStartError
 from tests.support.script import needs_fork, run_program
-from tests.support.shops.kafka import (
-    OrderPaid,
-    Topics,
-    a_stored_event,
-    an_event_manager,
-    topics_of,
-    unique,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import Topics, a_stored_event, an_event_manager, topics_of, unique
 
 _PROGRAMS = "tests.adapters.kafka.programs.event_manager"
 

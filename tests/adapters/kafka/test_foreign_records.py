@@ -7,7 +7,8 @@ from confluent_kafka import Producer
 
 from pragmatic_ddd_kafka.messages import OutgoingRecord
 from tests.adapters.kafka.stage import Stage
-from tests.support.shops.kafka import OrderPaid, a_producer, a_stored_event, eventually, headers
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import a_producer, a_stored_event, eventually, headers
 
 pytestmark = pytest.mark.service("kafka")
 

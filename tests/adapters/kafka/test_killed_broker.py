@@ -10,8 +10,8 @@ import pytest
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from tests.services.service import Service
 from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.shops.events import OrderPaid
 from tests.support.shops.kafka import (
-    OrderPaid,
     Topics,
     a_stored_event,
     an_event_manager,

@@ -17,13 +17,8 @@ from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd_kafka import KafkaEventManager, KafkaStartError
 from tests.adapters.kafka.stage import Stage
 from tests.support import servers
-from tests.support.shops.kafka import (
-    OrderPaid,
-    a_stored_event,
-    an_event_manager,
-    as_user,
-    eventually,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import a_stored_event, an_event_manager, as_user, eventually
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(120)]
 

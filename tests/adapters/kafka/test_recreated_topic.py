@@ -7,7 +7,8 @@ from confluent_kafka.admin import AdminClient
 
 from pragmatic_ddd.ports import Receipt
 from tests.adapters.kafka.stage import Stage
-from tests.support.shops.kafka import OrderPaid, a_stored_event, an_event_manager, eventually
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import a_stored_event, an_event_manager, eventually
 
 pytestmark = [pytest.mark.service("kafka"), pytest.mark.timeout(120)]
 

@@ -16,8 +16,8 @@ from pragmatic_ddd.ports import OutboxMessage, OutboxStatus, Receipt
 from pragmatic_ddd_kafka import KafkaEventManager
 from tests.services.service import Service
 from tests.support.databases import outbox_database, sqlite_engine
+from tests.support.shops.events import OrderPaid
 from tests.support.shops.kafka import (
-    OrderPaid,
     Topics,
     a_stored_event,
     an_event_manager,

@@ -35,7 +35,8 @@ def patch_late_and_serve():
 
 def _local(manager):
     import pragmatic_ddd_local
-    from tests.support.shops.rabbitmq import OrderPaid, a_serializer
+    from tests.support.shops.events import OrderPaid
+    from tests.support.shops.rabbitmq import a_serializer
 
     return getattr(pragmatic_ddd_local, manager)(serializer=a_serializer()), OrderPaid
 

@@ -5,7 +5,7 @@ import contextlib
 import sqlalchemy as sa
 
 from pragmatic_ddd_app import Application
-from tests.support.shops.rabbitmq import OrderPaid, OrderPlaced
+from tests.support.shops.events import OrderPaid, OrderPlaced
 
 
 @contextlib.contextmanager

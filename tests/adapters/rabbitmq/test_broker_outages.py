@@ -29,13 +29,8 @@ from tests.adapters.rabbitmq.test_redeliveries import (
 )
 from tests.services.disposable import disposable
 from tests.services.service import Service
-from tests.support.shops.rabbitmq import (
-    OrderPaid,
-    a_stored_event,
-    an_event_manager,
-    an_order_paid,
-    stored,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import a_stored_event, an_event_manager, an_order_paid, stored
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.service("rabbitmq"), pytest.mark.timeout(300)]

@@ -16,14 +16,8 @@ from pragmatic_ddd_rabbitmq import RabbitMqConfig, RabbitMqEventManager
 from pragmatic_ddd_rabbitmq.messages import outgoing
 from tests.adapters.rabbitmq.space import Space
 from tests.support import servers
-from tests.support.shops.rabbitmq import (
-    OrderPaid,
-    OrderPlaced,
-    a_stored_event,
-    an_event_manager,
-    an_order_paid,
-    stored,
-)
+from tests.support.shops.events import OrderPaid, OrderPlaced
+from tests.support.shops.rabbitmq import a_stored_event, an_event_manager, an_order_paid, stored
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 

@@ -15,7 +15,8 @@ from tests.broker_suites.dead_letter_queues import (
     no_progress,
     wait_for_letters,
 )
-from tests.support.shops.rabbitmq import OrderPaid, a_config, an_event_manager, an_order_paid
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import a_config, an_event_manager, an_order_paid
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")

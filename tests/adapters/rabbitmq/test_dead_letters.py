@@ -4,7 +4,8 @@ import struct
 
 import pytest
 
-from tests.support.shops.rabbitmq import OrderPaid, an_event_manager
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import an_event_manager
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")

@@ -5,7 +5,8 @@ import pytest
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
 from tests.adapters.rabbitmq.application import an_application, record
-from tests.support.shops.rabbitmq import OrderPaid, a_stored_event, an_event_manager, an_order_paid
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import a_stored_event, an_event_manager, an_order_paid
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")

@@ -6,7 +6,8 @@ import pytest
 
 from tests.adapters.rabbitmq.space import Space
 from tests.support.script import needs_fork, run_program
-from tests.support.shops.rabbitmq import OrderPaid, an_event_manager
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import an_event_manager
 from tests.support.waiting import eventually
 
 _PROGRAMS = "tests.adapters.rabbitmq.programs.process"

@@ -13,7 +13,8 @@ from pragmatic_ddd_rabbitmq import RabbitMqConfig
 from pragmatic_ddd_rabbitmq.messages import outgoing
 from tests.broker_suites.dead_letter_queues import ids_of, no_progress
 from tests.support.script import run_program
-from tests.support.shops.rabbitmq import OrderPaid, an_event_manager, an_order_paid, stored
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import an_event_manager, an_order_paid, stored
 from tests.support.tcp_gate import TcpGate
 from tests.support.waiting import eventually
 

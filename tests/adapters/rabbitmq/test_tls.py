@@ -11,12 +11,8 @@ from pragmatic_ddd.errors import BrokerUnavailableError
 from tests.adapters.rabbitmq.space import Space
 from tests.adapters.rabbitmq.tls_front import Certificates, tls_front
 from tests.support import servers
-from tests.support.shops.rabbitmq import (
-    OrderPaid,
-    a_stored_event,
-    an_event_manager,
-    an_order_paid,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import a_stored_event, an_event_manager, an_order_paid
 from tests.support.waiting import eventually
 
 pytestmark = [

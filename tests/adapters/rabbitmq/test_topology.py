@@ -16,13 +16,8 @@ from pragmatic_ddd_rabbitmq.preparation import GroupPreparation
 from pragmatic_ddd_rabbitmq.topology import Binding, GroupTopology
 from tests.adapters.rabbitmq.space import Space
 from tests.support import servers
-from tests.support.shops.rabbitmq import (
-    OrderPaid,
-    a_config,
-    an_event_manager,
-    an_order_paid,
-    stored,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import a_config, an_event_manager, an_order_paid, stored
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")

@@ -7,14 +7,8 @@ from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_rabbitmq import TopologyMode
 from tests.adapters.rabbitmq.application import an_application, record
-from tests.support.shops.rabbitmq import (
-    OrderPaid,
-    OrderPlaced,
-    a_config,
-    a_stored_event,
-    an_event_manager,
-    an_order_paid,
-)
+from tests.support.shops.events import OrderPaid, OrderPlaced
+from tests.support.shops.rabbitmq import a_config, a_stored_event, an_event_manager, an_order_paid
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.service("rabbitmq")

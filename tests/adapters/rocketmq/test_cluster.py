@@ -19,13 +19,8 @@ from tests.services import remoting
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, acl_settings, disposable_cluster
 from tests.support import child
 from tests.support.databases import outbox_database, sqlite_engine
-from tests.support.shops.rocketmq import (
-    OrderPaid,
-    a_config,
-    a_stored_event,
-    an_event_manager,
-    unique,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import a_config, a_stored_event, an_event_manager, unique
 from tests.support.waiting import holds
 
 # The first test also waits for the whole cluster to start.

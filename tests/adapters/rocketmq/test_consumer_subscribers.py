@@ -10,10 +10,8 @@ from tests.adapters.rocketmq.unreadable_messages import dead_letters, send_raw
 from tests.services.admin import create_consumer_group, create_topic
 from tests.services.rocketmq_messages import stored_messages
 from tests.support import child
-from tests.support.shops.rocketmq import (
-    OrderPaid,
-    unique,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import unique
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.consumer_subscribers"
 

@@ -18,8 +18,8 @@ from tests.services.admin import create_topic, has_route
 from tests.services.rocketmq import broker_port
 from tests.services.rocketmq_messages import stored_messages
 from tests.support import servers
+from tests.support.shops.events import OrderPaid
 from tests.support.shops.rocketmq import (
-    OrderPaid,
     a_config,
     a_message,
     a_stored_event,

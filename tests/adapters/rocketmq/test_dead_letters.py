@@ -11,7 +11,8 @@ from tests.adapters.rocketmq.unreadable_messages import (
 )
 from tests.services.admin import create_topic
 from tests.support import child
-from tests.support.shops.rocketmq import OrderPaid, unique
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import unique
 
 _PROGRAMS = "tests.adapters.rocketmq.programs.consumer_subscribers"
 

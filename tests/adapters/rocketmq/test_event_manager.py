@@ -20,13 +20,8 @@ from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_local.counting_metrics import CountingMetrics
 from pragmatic_ddd_rocketmq import RocketMqEventManager, RocketMqStartError, checked_topic
-from tests.support.shops.rocketmq import (
-    OrderPaid,
-    OrderPlaced,
-    a_stored_event,
-    an_event_manager,
-    warm_up,
-)
+from tests.support.shops.events import OrderPaid, OrderPlaced
+from tests.support.shops.rocketmq import a_stored_event, an_event_manager, warm_up
 
 pytestmark = pytest.mark.service("rocketmq")
 

@@ -11,7 +11,8 @@ from tests.adapters.rocketmq.earlier_events import expire_stored_events, wait_un
 from tests.services.admin import create_topic
 from tests.services.rocketmq_cluster import SHORT_RETENTION, disposable_cluster
 from tests.support import child, servers
-from tests.support.shops.rocketmq import OrderPaid, a_config, an_event_manager, unique
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import a_config, an_event_manager, unique
 
 pytestmark = pytest.mark.service("rocketmq")
 

@@ -9,13 +9,8 @@ from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode
 from tests.services.admin import create_topic
 from tests.services.rocketmq import broker_port
 from tests.support import child
-from tests.support.shops.rocketmq import (
-    OrderPaid,
-    a_config,
-    an_event_manager,
-    unique,
-    warm_up,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import a_config, an_event_manager, unique, warm_up
 
 pytestmark = pytest.mark.service("rocketmq")
 

@@ -23,8 +23,8 @@ from tests.adapters.rocketmq.letters import ids, no_progress, plant
 from tests.services import remoting
 from tests.services.admin import MessageType
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
+from tests.support.shops.events import OrderPaid
 from tests.support.shops.rocketmq import (
-    OrderPaid,
     a_config,
     a_message,
     a_stored_event,

@@ -15,8 +15,8 @@ from pragmatic_ddd_rocketmq.batches import MAX_BATCH_BYTES
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from tests.services.rocketmq_messages import stored_messages
+from tests.support.shops.events import ShopSerializer
 from tests.support.shops.rocketmq import (
-    ShopSerializer,
     a_config,
     a_message,
     a_stored_event,

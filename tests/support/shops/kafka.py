@@ -1,8 +1,7 @@
-"""A small shop on Kafka: its events, how they are written, its event manager, and its topics."""
+"""A small shop on Kafka: its event manager and its topics."""
 
 import datetime as dt
 import functools
-import json
 import time
 import uuid
 from collections.abc import Sequence
@@ -15,54 +14,22 @@ from confluent_kafka.cimpl import NewTopic
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
-from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.errors import EventDeserializationError, UnknownEventTypeError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_kafka import KafkaConfig, KafkaEventManager
 from pragmatic_ddd_kafka.client import producer_properties
 from pragmatic_ddd_kafka.messages import OutgoingRecord
 from pragmatic_ddd_kafka.producer import KafkaProducer
 from tests.support import servers, waiting
+from tests.support.shops.events import (
+    OrderPaid,  # noqa: F401  # a test that takes any shop uses shop.OrderPaid
+    ShopSerializer,
+)
 
 _PATIENCE_SECONDS = 20
 
 PATIENCE_SECONDS = 40.0
 
 _REQUEST_SECONDS = 10.0
-
-
-class OrderPlaced(DomainEvent, name="shop.order.placed"):
-    note: str = ""
-
-
-class OrderPaid(DomainEvent, name="shop.order.paid", aliases=("shop.order.settled",)):
-    total: int = 0
-
-
-_EVENTS: dict[str, type[DomainEvent]] = {
-    "shop.order.placed": OrderPlaced,
-    "shop.order.paid": OrderPaid,
-    "shop.order.settled": OrderPaid,
-}
-
-
-class ShopSerializer:
-    """Just enough JSON for the two events above."""
-
-    def serialize(self, event: DomainEvent) -> bytes:
-        fields: dict[str, Any] = {"aggregate_id": event.aggregate_id, "event_id": event.event_id}
-        for name in ("note", "total"):
-            if hasattr(event, name):
-                fields[name] = getattr(event, name)
-        return json.dumps(fields, ensure_ascii=False).encode()
-
-    def deserialize(self, payload: bytes, *, event_type: str, event_version: int) -> DomainEvent:
-        if event_type not in _EVENTS or event_version > 1:
-            raise UnknownEventTypeError(event_type, event_version)
-        try:
-            return _EVENTS[event_type](**json.loads(payload))
-        except ValueError as error:
-            raise EventDeserializationError(event_type, "", str(error)) from error
 
 
 def unique(name: str) -> str:

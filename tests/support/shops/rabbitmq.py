@@ -1,4 +1,4 @@
-"""A small shop on RabbitMQ: its events, its event managers, and its messages."""
+"""A small shop on RabbitMQ: its event managers and its messages."""
 
 import datetime as dt
 import uuid
@@ -12,14 +12,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rabbitmq import RabbitMqConfig, RabbitMqEventManager
 from pragmatic_ddd_rabbitmq.messages import OutgoingMessage
 from tests.support import servers
-
-
-class OrderPlaced(DomainEvent, name="shop.order.placed"):
-    note: str = ""
-
-
-class OrderPaid(DomainEvent, name="shop.order.paid", aliases=("shop.order.settled",)):
-    total: int = 0
+from tests.support.shops.events import OrderPaid, OrderPlaced
 
 
 def a_serializer() -> OrjsonEventSerializer:

@@ -1,6 +1,5 @@
-"""A small shop on RocketMQ: its events, how they are written, and its event manager."""
+"""A small shop on RocketMQ: its event manager and its messages."""
 
-import json
 import logging
 import time
 import uuid
@@ -9,8 +8,6 @@ from typing import Any
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.events import ConfigurableTopicResolver, Redeliveries
-from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.errors import EventDeserializationError, UnknownEventTypeError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq.client import NativeLibrary, load_native_library
 from pragmatic_ddd_rocketmq.config import RocketMqConfig
@@ -20,42 +17,12 @@ from pragmatic_ddd_rocketmq.messages import MAX_DELAY_LEVEL, OutgoingMessage
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq.topology import NameServers
 from tests.support import servers
+from tests.support.shops.events import (
+    OrderPaid,  # noqa: F401  # a test that takes any shop uses shop.OrderPaid
+    ShopSerializer,
+)
 
 _WARM_UP_SECONDS = 20
-
-
-class OrderPlaced(DomainEvent, name="shop.order.placed"):
-    note: str = ""
-
-
-class OrderPaid(DomainEvent, name="shop.order.paid", aliases=("shop.order.settled",)):
-    total: int = 0
-
-
-_EVENTS: dict[str, type[DomainEvent]] = {
-    "shop.order.placed": OrderPlaced,
-    "shop.order.paid": OrderPaid,
-    "shop.order.settled": OrderPaid,
-}
-
-
-class ShopSerializer:
-    """Just enough JSON for the two events above."""
-
-    def serialize(self, event: DomainEvent) -> bytes:
-        fields: dict[str, Any] = {"aggregate_id": event.aggregate_id, "event_id": event.event_id}
-        for name in ("note", "total"):
-            if hasattr(event, name):
-                fields[name] = getattr(event, name)
-        return json.dumps(fields, ensure_ascii=False).encode()
-
-    def deserialize(self, payload: bytes, *, event_type: str, event_version: int) -> DomainEvent:
-        if event_type not in _EVENTS or event_version > 1:
-            raise UnknownEventTypeError(event_type, event_version)
-        try:
-            return _EVENTS[event_type](**json.loads(payload))
-        except ValueError as error:
-            raise EventDeserializationError(event_type, "", str(error)) from error
 
 
 def unique(name: str) -> str:

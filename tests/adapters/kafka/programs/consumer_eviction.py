@@ -5,7 +5,8 @@ import sys
 import threading
 import time
 
-from tests.support.shops.kafka import OrderPaid, an_event_manager
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import an_event_manager
 
 
 def member(topic, group, servers, session_timeout):

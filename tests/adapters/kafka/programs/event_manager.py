@@ -7,7 +7,8 @@ import sys
 
 from pragmatic_ddd.errors import BrokerUnavailableError
 from tests.support.forked import exit_codes, in_child
-from tests.support.shops.kafka import OrderPaid, a_stored_event, an_event_manager, unique
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.kafka import a_stored_event, an_event_manager, unique
 
 
 def publish_in_a_forked_child(topic):

@@ -9,13 +9,8 @@ import time
 from pragmatic_ddd.errors import BrokerUnavailableError, InfrastructureError
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager
 from tests.support.forked import exit_codes, in_child
-from tests.support.shops.rabbitmq import (
-    OrderPaid,
-    a_stored_event,
-    an_event_manager,
-    an_order_paid,
-    stored,
-)
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import a_stored_event, an_event_manager, an_order_paid, stored
 
 exchange = os.environ["EXCHANGE"]
 group = os.environ["GROUP"]

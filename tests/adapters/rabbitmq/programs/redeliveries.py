@@ -5,7 +5,8 @@ import os
 import signal
 import threading
 
-from tests.support.shops.rabbitmq import OrderPaid, an_event_manager
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rabbitmq import an_event_manager
 
 
 def crash_on_poison():

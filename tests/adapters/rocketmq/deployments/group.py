@@ -16,7 +16,8 @@ from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from tests.adapters.rocketmq.earlier_events import queues
 from tests.adapters.rocketmq.letters import ids
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER
-from tests.support.shops.rocketmq import OrderPaid, an_event_manager, unique
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import an_event_manager, unique
 from tests.support.waiting import holds
 
 MARKS = [pytest.mark.slow, pytest.mark.service("rocketmq"), pytest.mark.timeout(900)]

@@ -11,7 +11,8 @@ from tests.adapters.rocketmq.earlier_events import queues, wait_until_stored
 from tests.services.admin import MessageType, update_topic
 from tests.services.rocketmq import VERSION, VERSION_4
 from tests.services.rocketmq_cluster import disposable_cluster
-from tests.support.shops.rocketmq import OrderPaid, an_event_manager
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import an_event_manager
 
 pytestmark = MARKS
 

@@ -9,7 +9,7 @@ import pytest
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
 from tests.services.rocketmq import VERSION, VERSION_4
 from tests.services.rocketmq_cluster import disposable_cluster
-from tests.support.shops.rocketmq import OrderPaid
+from tests.support.shops.events import OrderPaid
 
 pytestmark = MARKS
 

@@ -7,7 +7,7 @@ import pytest
 from pragmatic_ddd.ports import Delivery
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
-from tests.support.shops.rocketmq import OrderPaid
+from tests.support.shops.events import OrderPaid
 
 pytestmark = MARKS
 

@@ -9,7 +9,7 @@ from tests.adapters.rocketmq.deployments.group import MARKS, Group, wait_for
 from tests.services import remoting
 from tests.services.rocketmq import VERSION, VERSION_4
 from tests.services.rocketmq_cluster import disposable_cluster
-from tests.support.shops.rocketmq import OrderPlaced
+from tests.support.shops.events import OrderPlaced
 
 pytestmark = MARKS
 

@@ -11,7 +11,7 @@ from pragmatic_ddd_sqlalchemy import Versioned
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
 from tests.services.rocketmq import VERSION_4
 from tests.services.rocketmq_cluster import disposable_cluster
-from tests.support.shops.rocketmq import OrderPaid
+from tests.support.shops.events import OrderPaid
 
 pytestmark = MARKS
 

@@ -7,7 +7,8 @@ import time
 from datetime import timedelta
 
 from pragmatic_ddd_rocketmq import leave_process, messages
-from tests.support.shops.rocketmq import OrderPaid, a_library, an_event_manager, unique, warm_up
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import a_library, an_event_manager, unique, warm_up
 
 logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(levelname)s %(message)s")
 lock = threading.Lock()

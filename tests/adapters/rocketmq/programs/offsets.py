@@ -2,7 +2,8 @@
 
 import sys
 
-from tests.support.shops.rocketmq import OrderPaid, an_event_manager
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import an_event_manager
 
 
 def consume(topic, client, group):

@@ -13,8 +13,8 @@ from datetime import timedelta
 from pragmatic_ddd_rocketmq import leave_process, process
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq.topology import NameServers
+from tests.support.shops.events import OrderPaid
 from tests.support.shops.rocketmq import (
-    OrderPaid,
     a_library,
     a_message,
     a_stored_event,

@@ -5,7 +5,8 @@ import time
 from datetime import timedelta
 
 from pragmatic_ddd_rocketmq import leave_process
-from tests.support.shops.rocketmq import OrderPaid, an_event_manager, unique, warm_up
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import an_event_manager, unique, warm_up
 
 
 def use_two_log_folders(folder):

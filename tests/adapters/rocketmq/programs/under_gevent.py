@@ -8,7 +8,8 @@ gevent.monkey.patch_all()
 import time
 
 from pragmatic_ddd_rocketmq import leave_process
-from tests.support.shops.rocketmq import OrderPaid, an_event_manager, unique, warm_up
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import an_event_manager, unique, warm_up
 
 
 def publish_and_consume(topic, client):

@@ -11,7 +11,8 @@ import os
 from datetime import timedelta
 
 from pragmatic_ddd_rocketmq import NativeLibraryError
-from tests.support.shops.rocketmq import OrderPaid, a_stored_event, an_event_manager
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import a_stored_event, an_event_manager
 
 
 def publish_and_redrive(group, topic):

@@ -11,7 +11,8 @@ from pragmatic_ddd_rocketmq_remoting.queues import queues_of
 from tests.adapters.rocketmq.stand_in import renaming_name_server
 from tests.services.admin import create_topic
 from tests.services.rocketmq import broker_port, name_server_port
-from tests.support.shops.rocketmq import OrderPaid, a_config, an_event_manager, unique
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import a_config, an_event_manager, unique
 from tests.support.waiting import holds
 
 PATIENCE = dt.timedelta(seconds=40)  # less than the lifetime of a lock

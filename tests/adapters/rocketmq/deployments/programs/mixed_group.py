@@ -5,7 +5,8 @@ from functools import partial
 
 from pragmatic_ddd_rocketmq import leave_process
 from tests.adapters.rocketmq.deployments.group import record
-from tests.support.shops.rocketmq import OrderPaid, an_event_manager
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import an_event_manager
 
 
 def native_member(topic, group, name_server, journal_file):

@@ -6,7 +6,8 @@ import sys
 import threading
 
 from pragmatic_ddd_rocketmq import leave_process
-from tests.support.shops.rocketmq import OrderPaid, an_event_manager, unique
+from tests.support.shops.events import OrderPaid
+from tests.support.shops.rocketmq import an_event_manager, unique
 
 
 def _start(topic, group):
