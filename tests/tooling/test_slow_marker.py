@@ -62,6 +62,7 @@ def test_every_redundant_variant_names_an_existing_test():
     """Otherwise renaming a test would silently bring its variants back into CI."""
     files = {str(path.relative_to(ROOT / "tests")): path for path in ROOT.glob("tests/**/*.py")}
     contracts = "".join(path.read_text() for path in ROOT.glob("pragmatic_ddd/testing/**/*.py"))
+    broker_suites = "".join(path.read_text() for path in ROOT.glob("tests/broker_suites/*.py"))
     missing = []
     for file, tests in VARIANTS.items():
         source = "".join(path.read_text() for name, path in files.items() if re.match(file, name))
@@ -69,6 +70,8 @@ def test_every_redundant_variant_names_an_existing_test():
             missing.append(file)
         if "Contract" in source:
             source += contracts
+        if "tests.broker_suites" in source:
+            source += broker_suites
         names = re.findall(r"test_\w+", " ".join(tests))
         missing += [f"{file}::{name}" for name in names if f"def {name}" not in source]
 
