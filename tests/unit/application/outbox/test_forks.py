@@ -8,8 +8,8 @@ from pragmatic_ddd.errors import BrokerUnavailableError
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_local import InMemoryOutboxStore
 from tests.support.forked import exit_codes, in_child
+from tests.support.outbox_builders import a_message, eventually, push
 from tests.support.script import needs_fork
-from tests.unit.application.outbox.builders import a_message, eventually, push
 
 pytestmark = needs_fork
 

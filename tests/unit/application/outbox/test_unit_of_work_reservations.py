@@ -16,7 +16,7 @@ from pragmatic_ddd.ports import ITransactionOperations
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd_local import InMemoryRepository
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.unit.application.outbox.builders import DEADLINE, WatchedStore
+from tests.support.outbox_builders import DEADLINE, WatchedStore
 
 
 class OrderPlaced(DomainEvent, name="shop.order.placed"):
