@@ -64,15 +64,16 @@ def configure_for_notes(roots: Iterable[Mapper[Any]]) -> None:
     A failure breaks the mapping permanently, so only a process that then exits may call it.
     """
     for root in roots:
+        cls: type = root.class_
         relationships = [
             relationship
             for mapper in registry_mappers(root)
             if not mapper.configured
             for relationship in declared_relationships(mapper)
         ]
-        if not invariants_of(root.class_) or not all(map(declared_target, relationships)):
+        if not invariants_of(cls) or not all(map(declared_target, relationships)):
             continue
         try:
             root.registry.configure(cascade=True)
         except Exception:  # a listener can raise anything, and a note must not fail the checks
-            _logger.debug("cannot configure the mapper of %s", root.class_.__name__, exc_info=True)
+            _logger.debug("cannot configure the mapper of %s", cls.__name__, exc_info=True)
