@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import datetime as dt
+import gc
 import itertools
 import threading
 import types
@@ -330,6 +331,14 @@ def test_purge_inbox_deletes_all_old_rows_with_either_engine(engine, observer):
     assert plain_app(observer).purge_inbox(older_than=dt.timedelta(days=1)) == 1001
 
 
+@pytest.fixture
+def collected_garbage():
+    """asyncio logs a close that timed out when it frees the task, perhaps in a later test."""
+    yield
+    gc.collect()
+
+
+@pytest.mark.usefixtures("collected_garbage")
 @pytest.mark.parametrize("driver", ASYNC_DRIVERS[1:2])
 @pytest.mark.parametrize("then", ["publish", "shut down"])
 def test_idle_connections_that_went_silent_block_neither_relay_nor_shutdown(driver, observer, then):
