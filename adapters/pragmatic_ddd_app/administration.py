@@ -9,7 +9,6 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
-from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import (
     ICreatesTopics,
     IHasDeadLetterQueue,
@@ -17,6 +16,7 @@ from pragmatic_ddd.application.capabilities import (
     IStoresMessages,
 )
 from pragmatic_ddd.application.inbox.namespaces import stored_name
+from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError

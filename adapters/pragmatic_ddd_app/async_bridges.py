@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.callables import is_async, synchronous_result
 from pragmatic_ddd.errors import UnitOfWorkError

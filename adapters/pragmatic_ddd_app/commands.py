@@ -7,12 +7,12 @@ import attrs
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.application.arguments import is_callable, safe_repr
 from pragmatic_ddd.application.command_executor import (
     CommandExecutor,
     check_may_end,
     is_not_transaction,
 )
+from pragmatic_ddd.application.inputs.arguments import is_callable, safe_repr
 from pragmatic_ddd.domain import AggregateRoot, IRuleValidator
 from pragmatic_ddd.ports import DryRunResult, IRepository, IUnitOfWork
 from pragmatic_ddd_app.async_bridges import IAsyncRepository, as_sync_repository

@@ -8,8 +8,8 @@ from typing import Any, Self
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
+from pragmatic_ddd.application.inputs.arguments import check_count, check_type, checked_ids
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.ports import ConsumerDeadLetter, IDeadLetterQueue
 from pragmatic_ddd_app.wiring.arguments import serializer_for, settings_source

@@ -20,7 +20,7 @@ import attrs
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.message_context import MessageContext
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.middleware import Manager, Run, enter, finished, opens_manager, takes_session

@@ -4,8 +4,8 @@ import datetime as dt
 from collections.abc import Mapping
 from typing import cast
 
-from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.message_context import current_events, with_headers
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.domain.typed_ids import (

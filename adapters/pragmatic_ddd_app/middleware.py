@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, TypeAlias, cast
 
-from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.message_context import MessageContext
 from pragmatic_ddd.domain.callables import is_async, takes_arguments
 from pragmatic_ddd.errors import InboxUnavailableError

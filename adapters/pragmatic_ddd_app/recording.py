@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import InstanceState, Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
-from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.application.message_context import with_headers
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Job
 from pragmatic_ddd.domain.entity import id_of, is_identified_by, message_key

@@ -11,9 +11,9 @@ from weakref import WeakSet
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.application.durable.rate_limits import RateLimit
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.domain import Job, Saga
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery

@@ -8,7 +8,7 @@ from sqlalchemy.ext.asyncio import (
 )
 from sqlalchemy.orm import Session, scoped_session
 
-from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import IUnitOfWork, OutboxMessage
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork

@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import ThreadLocalRegistry
 
-from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.errors import InboxUnavailableError, UnitOfWorkError
 from pragmatic_ddd_app.session_arguments import sync_session_of
 from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit

@@ -8,7 +8,8 @@ from urllib.parse import urlsplit
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.inputs.arguments import (
     between,
     check_port,
     check_type,
@@ -17,7 +18,6 @@ from pragmatic_ddd.application.arguments import (
     optional_secret,
     safe_repr,
 )
-from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports import IConfigurationSource
 
 MAX_NAME_LENGTH = 63  # of a PostgreSQL replication slot

@@ -17,12 +17,12 @@ from collections.abc import Iterator, Mapping, Sequence
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.diagnosis import Finding, Problem, Severity, problem_of, warning
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE, is_source
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports import IEventMetrics, ITopicResolver, OutboxMode

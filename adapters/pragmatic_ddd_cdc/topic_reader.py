@@ -22,7 +22,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing fro
     OffsetSpec,
 )
 
-from pragmatic_ddd.application.process import reject_gevent
+from pragmatic_ddd.application.background.process import reject_gevent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_cdc.errors import CdcError
 from pragmatic_ddd_kafka import KafkaConfig

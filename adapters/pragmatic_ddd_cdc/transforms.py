@@ -9,7 +9,7 @@ two, the "topic" is copied to a header, and the change event is restored.
 import re
 from collections.abc import Iterator, Mapping
 
-from pragmatic_ddd.application.timestamp import TIMESTAMP
+from pragmatic_ddd.application.inputs.timestamp import TIMESTAMP
 
 _KAFKA = "org.apache.kafka.connect.transforms"
 _ROUTER = "io.debezium.transforms.outbox.EventRouter"

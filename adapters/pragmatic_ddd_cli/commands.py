@@ -14,9 +14,9 @@ import typer
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 import pragmatic_ddd_sqlalchemy
+from pragmatic_ddd.application.background.loop_factory import new_event_loop
 from pragmatic_ddd.application.configuration.urls import without_credentials
-from pragmatic_ddd.application.log_lines import describe_error
-from pragmatic_ddd.application.loop_factory import new_event_loop
+from pragmatic_ddd.application.logs.log_lines import describe_error
 from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app import Application

@@ -8,10 +8,10 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
-from pragmatic_ddd.application.app_lifespan import AsyncLifespan, entered, entered_async
-from pragmatic_ddd.application.app_loading import app_error, import_application
-from pragmatic_ddd.application.arguments import safe_repr
-from pragmatic_ddd.application.log_lines import describe_error
+from pragmatic_ddd.application.inputs.arguments import safe_repr
+from pragmatic_ddd.application.launch.app_lifespan import AsyncLifespan, entered, entered_async
+from pragmatic_ddd.application.launch.app_loading import app_error, import_application
+from pragmatic_ddd.application.logs.log_lines import describe_error
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError

@@ -16,8 +16,8 @@ from typing import Annotated
 
 import typer
 
-from pragmatic_ddd.application.arguments import check_non_blank
 from pragmatic_ddd.application.configuration.setting_types import duration, may_mean_months
+from pragmatic_ddd.application.inputs.arguments import check_non_blank
 from pragmatic_ddd_cli.targets import APP_VARIABLE, DATABASE_VARIABLE
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, login_name, print_remark
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter

@@ -6,8 +6,8 @@ from typing import Annotated, Any
 import attrs
 import typer
 
+from pragmatic_ddd.application.background.periodic import Reminder
 from pragmatic_ddd.application.diagnosis import counted
-from pragmatic_ddd.application.periodic import Reminder
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_cli import options
 from pragmatic_ddd_cli.targets import opened

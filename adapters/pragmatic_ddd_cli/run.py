@@ -8,10 +8,10 @@ from typing import Annotated, Any
 
 import typer
 
-from pragmatic_ddd.application.app_lifespan import AsyncLifespan, needs_loop
-from pragmatic_ddd.application.main_loop import run_main
+from pragmatic_ddd.application.background.signals import ChildSignalReset
+from pragmatic_ddd.application.launch.app_lifespan import AsyncLifespan, needs_loop
+from pragmatic_ddd.application.launch.main_loop import run_main
 from pragmatic_ddd.application.outbox.relay.service import RelayService
-from pragmatic_ddd.application.signals import ChildSignalReset
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.registry.selection import Selection
 from pragmatic_ddd_app.runtime.forced_exit import ForcedExit

@@ -7,7 +7,7 @@ from typing import Annotated
 import sqlalchemy as sa
 import typer
 
-from pragmatic_ddd.application.log_lines import describe_error
+from pragmatic_ddd.application.logs.log_lines import describe_error
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_cli import moves, options
 from pragmatic_ddd_cli.advice import with_command_line_fix, with_target

@@ -18,7 +18,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from pragmatic_ddd._plain_text import log_safe
-from pragmatic_ddd.application.log_lines import OneLineFormatter, one_line
+from pragmatic_ddd.application.logs.log_lines import OneLineFormatter, one_line
 from pragmatic_ddd_app.display import without_passwords
 
 SUCCESS = 0

@@ -13,7 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from pragmatic_ddd.application.arguments import checked_ids, safe_repr
+from pragmatic_ddd.application.inputs.arguments import checked_ids, safe_repr
 
 #: Returns the name of a request's actor, ``None`` to refuse it, or a response to send instead.
 Auth = Callable[[Request], Awaitable[str | Response | None] | str | Response | None]

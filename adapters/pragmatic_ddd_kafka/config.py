@@ -10,7 +10,8 @@ from attrs import validators
 from confluent_kafka import KafkaException, Producer
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.inputs.arguments import (
     RedactedValueError,
     between,
     check_non_blank,
@@ -23,7 +24,6 @@ from pragmatic_ddd.application.arguments import (
     redacted_address,
     safe_repr,
 )
-from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.events import Durability
 from pragmatic_ddd_kafka.topology import checked_topic, dead_letter_topic, delay_topic

@@ -13,7 +13,6 @@ from typing import Final
 
 import attrs
 
-from pragmatic_ddd.application.arguments import is_callable, of_type
 from pragmatic_ddd.application.events.dead_letters import (
     StoredLetter,
     dead_letter_of,
@@ -25,6 +24,7 @@ from pragmatic_ddd.application.events.dead_letters import (
 )
 from pragmatic_ddd.application.events.formats import hidden_from_java
 from pragmatic_ddd.application.events.wire_format import DATACONTENTTYPE, DEAD_LETTER_AT
+from pragmatic_ddd.application.inputs.arguments import is_callable, of_type
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import ConsumerDeadLetter
 from pragmatic_ddd_kafka.client import OAuthCallback, oauth_properties, producer_properties

@@ -7,14 +7,14 @@ from typing import ClassVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements, is_callable, of_type
+from pragmatic_ddd.application.background.process import reject_gevent
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import EVERYBODY, Addressee, Redeliveries
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.process import reject_gevent
+from pragmatic_ddd.application.inputs.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import EventPublishError, EventRejectedError
 from pragmatic_ddd.ports.consumer import ConsumerLag

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_non_blank
+from pragmatic_ddd.application.inputs.arguments import check_non_blank
 from pragmatic_ddd.domain.callables import (
     check_synchronous,
     synchronous_result,

@@ -16,9 +16,9 @@ from contextlib import contextmanager
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_count, of_type
 from pragmatic_ddd.application.inbox import Verdict, place_of, verdict_on
 from pragmatic_ddd.application.inbox.watermark import SkippedRange, admits, skipped_by
+from pragmatic_ddd.application.inputs.arguments import check_count, of_type
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import Arrival, EventGap, EventPlace, Handling
 from pragmatic_ddd.ports.event_place import BEFORE_ALL

@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.clock import SystemClock
+from pragmatic_ddd.application.inputs.arguments import (
     check_count,
     check_non_blank,
     check_type,
@@ -16,7 +17,6 @@ from pragmatic_ddd.application.arguments import (
     implements,
     of_type,
 )
-from pragmatic_ddd.application.clock import SystemClock
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import (
     Backlog,

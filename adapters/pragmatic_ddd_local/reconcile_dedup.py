@@ -5,8 +5,8 @@ import threading
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.clock import SystemClock
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.domain.entity import lookup_key
 from pragmatic_ddd.ports import IClock
 

@@ -5,7 +5,7 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_class, check_type, of_type
+from pragmatic_ddd.application.inputs.arguments import check_class, check_type, of_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of, lookup_key
 from pragmatic_ddd.domain.invariants import check_invariants

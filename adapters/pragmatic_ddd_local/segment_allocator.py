@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_count, check_non_blank, of_type
+from pragmatic_ddd.application.inputs.arguments import check_count, check_non_blank, of_type
 from pragmatic_ddd.errors import (
     IdAllocationError,
     IdSequenceExhaustedError,

@@ -9,7 +9,7 @@ from typing import Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import check_type, implements, of_type
+from pragmatic_ddd.application.background.process import call_at_exit
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import (
@@ -21,12 +21,12 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
-from pragmatic_ddd.application.log_lines import error_text
+from pragmatic_ddd.application.inputs.arguments import check_type, implements, of_type
+from pragmatic_ddd.application.logs.log_lines import error_text
+from pragmatic_ddd.application.logs.permanent_failures import failure_level, is_permanent_failure
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery, event_fields
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.permanent_failures import failure_level, is_permanent_failure
-from pragmatic_ddd.application.process import call_at_exit
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import BrokerUnavailableError, InboxUnavailableError

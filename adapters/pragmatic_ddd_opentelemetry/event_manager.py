@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Self
 
-from pragmatic_ddd.application.outbox.delivery.sending import publishes_runs
+from pragmatic_ddd.application.outbox.sending.ordered import publishes_runs
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import is_async
 from pragmatic_ddd.ports import OutboxMessage, Receipt

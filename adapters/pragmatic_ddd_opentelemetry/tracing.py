@@ -14,8 +14,8 @@ from typing import TypeVar, cast
 
 from opentelemetry.trace import TracerProvider
 
-from pragmatic_ddd.application.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.application.durable.config import is_postponement
+from pragmatic_ddd.application.inputs.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.application.outbox.encoding import HeaderSource, headers_from
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import check_synchronous

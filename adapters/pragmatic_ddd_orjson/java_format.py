@@ -9,7 +9,6 @@ import attrs
 import orjson
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import check_non_blank, check_type, safe_repr
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.formats import (
     Decoded,
@@ -18,6 +17,7 @@ from pragmatic_ddd.application.events.formats import (
     valid_id,
 )
 from pragmatic_ddd.application.events.null_ids import is_null_id
+from pragmatic_ddd.application.inputs.arguments import check_non_blank, check_type, safe_repr
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
     ConfigurationError,

@@ -7,7 +7,7 @@ import attrs
 import orjson
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import of_type
+from pragmatic_ddd.application.inputs.arguments import of_type
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd_orjson.classes import fields_of

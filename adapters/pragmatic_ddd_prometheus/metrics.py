@@ -21,7 +21,7 @@ from prometheus_client import (
 )
 from prometheus_client.multiprocess import MultiProcessCollector
 
-from pragmatic_ddd.application.arguments import check_non_blank, check_type
+from pragmatic_ddd.application.inputs.arguments import check_non_blank, check_type
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath, StallReason

@@ -7,7 +7,7 @@ from typing import Any
 
 import attrs
 
-from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Job
 from pragmatic_ddd.domain.events import default_job_key
 from pragmatic_ddd.domain.scheduling import TimerRequest

@@ -18,12 +18,12 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.background.loop_factory import new_event_loop
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
 from pragmatic_ddd.application.events.dispatch import summary
 from pragmatic_ddd.application.events.formats import decode_foreign
-from pragmatic_ddd.application.loop_factory import new_event_loop
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.callables import is_async

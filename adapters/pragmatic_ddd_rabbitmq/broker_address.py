@@ -6,8 +6,8 @@ from urllib.parse import quote, unquote
 
 import attrs
 
-from pragmatic_ddd.application.arguments import RedactedValueError
 from pragmatic_ddd.application.configuration.urls import ENCODE_CREDENTIALS, Url, split_url
+from pragmatic_ddd.application.inputs.arguments import RedactedValueError
 
 _RULE: Final = (
     "expected amqp://user:password@host:port/virtual-host or amqps://…, with several URIs "

@@ -14,7 +14,8 @@ from typing import Any, Final, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.inputs.arguments import (
     RedactedValueError,
     between,
     check_type,
@@ -22,7 +23,6 @@ from pragmatic_ddd.application.arguments import (
     one_of,
     safe_repr,
 )
-from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.events import Durability
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress, parse_addresses

@@ -14,7 +14,6 @@ from typing import Final
 
 import attrs
 
-from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.application.events.dead_letters import (
     StoredLetter,
     dead_letter_of,
@@ -26,6 +25,7 @@ from pragmatic_ddd.application.events.dead_letters import (
     required_group,
 )
 from pragmatic_ddd.application.events.wire_format import DATACONTENTTYPE, DEAD_LETTER_AT
+from pragmatic_ddd.application.inputs.arguments import of_type
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import ConsumerDeadLetter
 from pragmatic_ddd_rabbitmq.client import Connector

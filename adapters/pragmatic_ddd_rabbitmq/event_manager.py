@@ -8,12 +8,12 @@ from typing import ClassVar
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, EventRejectedError
 from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt

@@ -7,7 +7,8 @@ from typing import Any, Final, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.inputs.arguments import (
     RedactedValueError,
     between,
     check_type,
@@ -15,7 +16,6 @@ from pragmatic_ddd.application.arguments import (
     optional_secret,
     safe_repr,
 )
-from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.durability import APPEND_ONLY, PROFILES, Confirmation

@@ -7,7 +7,6 @@ from typing import Any
 
 import attrs
 
-from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.application.events.dead_letters import (
     StoredLetter,
     dead_letter_of,
@@ -18,6 +17,7 @@ from pragmatic_ddd.application.events.dead_letters import (
     required_group,
 )
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_AT, DEAD_LETTER_SUFFIX
+from pragmatic_ddd.application.inputs.arguments import of_type
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import ConsumerDeadLetter
 from pragmatic_ddd_redis.client import Command, RedisConnections, checked

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.consumer import ConsumerEngine, MessageProcessor
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import (
@@ -20,7 +20,7 @@ from pragmatic_ddd.application.events import (
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.events.formats import TopicFormat
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
-from pragmatic_ddd.application.threads import start_thread
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt

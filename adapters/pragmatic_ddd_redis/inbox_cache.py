@@ -11,8 +11,13 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from pragmatic_ddd.application.arguments import RedactedValueError, check_type, non_blank, of_type
 from pragmatic_ddd.application.configuration.urls import ENCODE_AMPERSAND, options_after_password
+from pragmatic_ddd.application.inputs.arguments import (
+    RedactedValueError,
+    check_type,
+    non_blank,
+    of_type,
+)
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_redis.errors import describe, is_from_replica
 from pragmatic_ddd_redis.server_address import url_for_redis_py

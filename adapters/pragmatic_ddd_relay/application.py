@@ -1,12 +1,12 @@
 """Loads the relay that ``python -m pragmatic_ddd_relay`` runs from ``--app module:name``."""
 
-from pragmatic_ddd.application.app_loading import (
+from pragmatic_ddd.application.inputs.arguments import safe_repr
+from pragmatic_ddd.application.launch.app_loading import (
     RELAY_METHOD,
     app_error,
     call_user_code,
     import_application,
 )
-from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.application.outbox.relay.service import RelayApplication
 

@@ -27,10 +27,10 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 
-from pragmatic_ddd.application.app_lifespan import entered
-from pragmatic_ddd.application.app_loading import import_application
 from pragmatic_ddd.application.configuration.urls import without_credentials
-from pragmatic_ddd.application.log_lines import OneLineFormatter, describe_error
+from pragmatic_ddd.application.launch.app_lifespan import entered
+from pragmatic_ddd.application.launch.app_loading import import_application
+from pragmatic_ddd.application.logs.log_lines import OneLineFormatter, describe_error
 from pragmatic_ddd.application.outbox.relay.service import FAILURE, SUCCESS, RelayService
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IOutboxOperations

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from pragmatic_ddd._plain_text import log_safe
-from pragmatic_ddd.application.log_lines import one_line
+from pragmatic_ddd.application.logs.log_lines import one_line
 from pragmatic_ddd.ports import IOutboxOperations, OutboxEntry, OutboxStatus
 
 

@@ -9,13 +9,13 @@ from typing import Any, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.inputs.arguments import (
     between,
     of_type,
     optional_secret,
     safe_repr,
 )
-from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq.messages import MAX_DELAY_LEVEL

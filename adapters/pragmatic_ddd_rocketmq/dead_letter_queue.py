@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 import attrs
 
-from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.application.events.dead_letters import required_group
+from pragmatic_ddd.application.inputs.arguments import of_type
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq.config import RocketMqConfig, remoting_client
 from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError

@@ -10,7 +10,6 @@ from typing import ClassVar
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.application.events import (
@@ -22,6 +21,7 @@ from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import (
     EventPublishError,

@@ -24,7 +24,7 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.process import call_at_exit
+from pragmatic_ddd.application.background.process import call_at_exit
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 
 _logger = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
-from pragmatic_ddd.application.outbox.delivery.send_context import current_send
+from pragmatic_ddd.application.outbox.sending.send_context import current_send
 from pragmatic_ddd_rocketmq.errors import NoRouteError, NotSentError
 from pragmatic_ddd_rocketmq.pool import in_background
 from pragmatic_ddd_rocketmq.topic_guard import TopicGuard

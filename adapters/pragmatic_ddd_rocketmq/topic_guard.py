@@ -13,7 +13,7 @@ from collections.abc import Collection
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.outbox.delivery.send_context import SendContext, current_send
+from pragmatic_ddd.application.outbox.sending.send_context import SendContext, current_send
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd_rocketmq.errors import NoRouteError

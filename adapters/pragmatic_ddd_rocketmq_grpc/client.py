@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 
 import attrs
 
-from pragmatic_ddd.application.arguments import may_hold_credentials, redacted_address
+from pragmatic_ddd.application.inputs.arguments import may_hold_credentials, redacted_address
 from pragmatic_ddd_rocketmq_grpc.errors import GrpcClientError, RocketMqGrpcStartError
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 

@@ -7,14 +7,14 @@ from typing import Any, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.inputs.arguments import (
     between,
     check_type,
     optional_secret,
     redacted_address,
     safe_repr,
 )
-from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq_grpc.client import Connection, Endpoints, load_client_library
 from pragmatic_ddd_rocketmq_grpc.messages import MAX_DELAY, checked_topic

@@ -12,8 +12,8 @@ from typing import Final
 
 import attrs
 
+from pragmatic_ddd.application.background.threads import WakeUp
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.threads import WakeUp
 from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd_rocketmq_grpc.client import SHUTDOWN_TIMEOUT

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 
 import attrs
 
-from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.application.events.dead_letters import required_group
+from pragmatic_ddd.application.inputs.arguments import of_type
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig, connection_of, remoting_client

@@ -8,7 +8,7 @@ from typing import ClassVar
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.background.process import reject_gevent
 from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.diagnosis import Finding
@@ -20,7 +20,7 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
-from pragmatic_ddd.application.process import reject_gevent
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, SourceUnavailableError
 from pragmatic_ddd.ports.consumer import ConsumerLag

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import attrs
 
-from pragmatic_ddd.application.threads import start_thread
+from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd_rocketmq_grpc.client import Connection, shut_down
 from pragmatic_ddd_rocketmq_grpc.errors import (
     INTERNAL_ERROR,

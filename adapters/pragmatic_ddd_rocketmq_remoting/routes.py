@@ -6,7 +6,11 @@ from typing import Any, Self
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type, may_hold_credentials, redacted_address
+from pragmatic_ddd.application.inputs.arguments import (
+    check_type,
+    may_hold_credentials,
+    redacted_address,
+)
 from pragmatic_ddd_rocketmq_remoting.connection import Address
 from pragmatic_ddd_rocketmq_remoting.protocol import decode_json
 

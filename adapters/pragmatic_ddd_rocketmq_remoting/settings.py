@@ -7,9 +7,9 @@ from typing import Any, Final, Protocol
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import between, check_type, of_type, safe_repr
 from pragmatic_ddd.application.events import Redeliveries
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
+from pragmatic_ddd.application.inputs.arguments import between, check_type, of_type, safe_repr
 from pragmatic_ddd_rocketmq_remoting.validation import MAX_TOPIC_LENGTH
 
 # The proxy counts every delivery against a group's retryMaxTimes, also after a clean restart, and

@@ -33,7 +33,7 @@ from sqlalchemy.exc import (
 )
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
-from pragmatic_ddd.application.permanent_failures import mark_permanent
+from pragmatic_ddd.application.logs.permanent_failures import mark_permanent
 from pragmatic_ddd.errors import (
     CommitOutcomeUnknownError,
     ConcurrencyError,

@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_class, of_type
+from pragmatic_ddd.application.inputs.arguments import check_class, of_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace

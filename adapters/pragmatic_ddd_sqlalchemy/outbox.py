@@ -38,7 +38,7 @@ import sqlalchemy as sa
 from attrs.validators import optional
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.application.arguments import implements, of_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import implements, of_type, safe_repr
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.outbox.unit_of_work import OutboxRecorder
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Mapper, Session, attributes
 
-from pragmatic_ddd.application.arguments import check_class, check_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import check_class, check_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.domain.invariants import check_invariants

@@ -13,8 +13,8 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 from sqlalchemy.engine import ObjectKind, ObjectScope
 
-from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.diagnosis import Problem
+from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.backends.interfaces.catalog import AnyType, ICatalog
 from pragmatic_ddd_sqlalchemy.backends.selection import backend_of

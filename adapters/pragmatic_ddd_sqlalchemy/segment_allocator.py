@@ -20,8 +20,8 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, SQLAlchemyError
 from sqlalchemy.util import concurrency
 
-from pragmatic_ddd.application.arguments import check_count, check_non_blank, of_type
-from pragmatic_ddd.application.process import reset_in_child
+from pragmatic_ddd.application.background.process import reset_in_child
+from pragmatic_ddd.application.inputs.arguments import check_count, check_non_blank, of_type
 from pragmatic_ddd.errors import (
     IdAllocationError,
     IdSequenceExhaustedError,

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd_sqlalchemy.durable.tables import (
     burst_table,
     durable_tables,

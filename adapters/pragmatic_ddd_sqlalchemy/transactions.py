@@ -10,7 +10,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
-from pragmatic_ddd.application.deferral import DeferredError, is_deferrable
+from pragmatic_ddd.application.background.deferral import DeferredError, is_deferrable
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import (
     ConfigurationError,

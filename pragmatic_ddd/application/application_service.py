@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements
 from pragmatic_ddd.application.command_executor import is_not_transaction
+from pragmatic_ddd.application.inputs.arguments import implements
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.ports.commands import ICommandExecutor

@@ -9,7 +9,7 @@ from typing import Any, Protocol, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import is_callable, offers, safe_repr
+from pragmatic_ddd.application.inputs.arguments import is_callable, offers, safe_repr
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.rules import IRuleValidator

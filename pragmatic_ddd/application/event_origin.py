@@ -17,10 +17,10 @@ from typing import TypeVar
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.inputs.json_members import members_of
+from pragmatic_ddd.application.inputs.timestamp import parsed_timestamp
 from pragmatic_ddd.application.integration_event import IntegrationEvent
-from pragmatic_ddd.application.json_members import members_of
-from pragmatic_ddd.application.log_fields import message_fields
-from pragmatic_ddd.application.timestamp import parsed_timestamp
+from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports import message_headers

@@ -21,16 +21,16 @@ from typing import Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.configuration.binding import warn_of_unknown_keys
+from pragmatic_ddd.application.configuration.sources import keys_of, origin_of, variable_of
+from pragmatic_ddd.application.inputs.arguments import (
     check_port,
     check_type,
     checked_ids,
     of_type,
     safe_repr,
 )
-from pragmatic_ddd.application.configuration import bind
-from pragmatic_ddd.application.configuration.binding import warn_of_unknown_keys
-from pragmatic_ddd.application.configuration.sources import keys_of, origin_of, variable_of
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.feature_toggle import ToggleState

@@ -16,8 +16,8 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import is_callable, non_blank, of_type, safe_repr
-from pragmatic_ddd.application.log_lines import error_text
+from pragmatic_ddd.application.inputs.arguments import is_callable, non_blank, of_type, safe_repr
+from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.domain.callables import synchronous_result, warn_if_async
 from pragmatic_ddd.errors import (
     AclCommunicationError,

@@ -11,7 +11,7 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.event_origin import origin_of
-from pragmatic_ddd.application.log_fields import Fields, log_fields, message_fields
+from pragmatic_ddd.application.logs.log_fields import Fields, log_fields, message_fields
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.scheduling import Cancellation, Completion, ScheduledEvent

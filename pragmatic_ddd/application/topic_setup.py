@@ -7,7 +7,7 @@ from typing import Literal
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import between, check_non_blank, of_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import between, check_non_blank, of_type, safe_repr
 
 __all__ = ["SetupResult", "SetupStatus", "TopicOptions"]
 

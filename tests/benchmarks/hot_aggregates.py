@@ -9,8 +9,8 @@ from functools import partial
 import attrs
 
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.application.outbox.delivery.sending import publishes_runs
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
+from pragmatic_ddd.application.outbox.sending.ordered import publishes_runs
 from pragmatic_ddd.ports import IEventManager
 from tests.benchmarks.bare_client import bare_client
 from tests.benchmarks.broker_process import measure_each, report

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
-from pragmatic_ddd.application import threads
+from pragmatic_ddd.application.background import threads
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, IRunPublisher, OutboxMessage, Receipt, StoredMessage

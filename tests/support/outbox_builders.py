@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 import attrs
 import pytest
 
+from pragmatic_ddd.application.background.threads import Task
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher
-from pragmatic_ddd.application.threads import Task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import (
     ClaimedMessage,

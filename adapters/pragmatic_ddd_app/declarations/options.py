@@ -4,7 +4,6 @@ import datetime as dt
 
 import attrs
 
-from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.config import (
     MAX_BATCH_SIZE,
     MAX_CONCURRENCY,
@@ -13,6 +12,7 @@ from pragmatic_ddd.application.durable.config import (
     Retry,
 )
 from pragmatic_ddd.application.durable.rate_limits import RateLimit
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.ports.message_headers import is_valid_header
 
 

@@ -16,8 +16,8 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.diagnosis import Problem, warning
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent, Job, uuid7_text
 from pragmatic_ddd.domain.callables import check_synchronous, takes_arguments

@@ -8,8 +8,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.config import Retry
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.domain import DomainEvent, Saga
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.constructors import declared_signature

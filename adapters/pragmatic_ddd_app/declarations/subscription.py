@@ -11,8 +11,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Mapper, Session
 
-from pragmatic_ddd.application.arguments import check_port
 from pragmatic_ddd.application.inbox import OnceSubscriber
+from pragmatic_ddd.application.inputs.arguments import check_port
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, takes_arguments

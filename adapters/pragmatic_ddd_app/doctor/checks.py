@@ -23,7 +23,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import (
     ICreatesTopics,
     IDiagnoses,
@@ -39,10 +38,11 @@ from pragmatic_ddd.application.diagnosis import (
     counted,
     warning,
 )
-from pragmatic_ddd.application.disabled_loggers import logging_problems
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
-from pragmatic_ddd.application.log_lines import describe_error
+from pragmatic_ddd.application.inputs.arguments import offers
+from pragmatic_ddd.application.logs.disabled_loggers import logging_problems
+from pragmatic_ddd.application.logs.log_lines import describe_error
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import ConsumerLag, OutboxMode

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.background.periodic import Job
 from pragmatic_ddd.application.diagnosis import Problem, Severity, counted, warning
 from pragmatic_ddd.application.outbox.destination.identity import (
     Destination,
@@ -27,7 +28,6 @@ from pragmatic_ddd.application.outbox.destination.rule import (
     state_without_table,
 )
 from pragmatic_ddd.application.outbox.destination.state import OutboxState
-from pragmatic_ddd.application.periodic import Job
 from pragmatic_ddd.errors import OutboxStoreError, PragmaticError
 from pragmatic_ddd_app.wiring.outbox import Wiring
 from pragmatic_ddd_sqlalchemy.errors import is_permission_error

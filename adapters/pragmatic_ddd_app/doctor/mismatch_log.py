@@ -5,7 +5,7 @@ import logging
 from collections.abc import Collection
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.periodic import Job
+from pragmatic_ddd.application.background.periodic import Job
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.doctor.comparison import Mismatch, StoredWorkComparison

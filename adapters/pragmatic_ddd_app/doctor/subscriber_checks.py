@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator, Sequence
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import ILimitsDelays
 from pragmatic_ddd.application.diagnosis import Problem, counted, warning
 from pragmatic_ddd.application.events.delays import DelayLimitation
+from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ConsumerLag, Delivery, IConfigurationSource
 from pragmatic_ddd_app.declarations.subscription import Subscription

@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
-from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.application.message_context import MessageContext, current_events
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.callables import is_async, synchronous_result

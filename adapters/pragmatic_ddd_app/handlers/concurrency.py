@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from pragmatic_ddd.application.background.threads import ReusedThreads, Task
 from pragmatic_ddd.application.durable.calls import current_call
-from pragmatic_ddd.application.threads import ReusedThreads, Task
 
 T = TypeVar("T")
 

@@ -18,11 +18,11 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.deferral import deferrable
+from pragmatic_ddd.application.background.deferral import deferrable
+from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.inbox import CachedInbox, OnceSubscriber
 from pragmatic_ddd.application.inbox.namespaces import stored_name
-from pragmatic_ddd.application.periodic import Job, PeriodicRunner
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.handlers.context import HandlerContext

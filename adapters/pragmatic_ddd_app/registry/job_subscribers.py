@@ -12,9 +12,9 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsStartPositions
 from pragmatic_ddd.application.diagnosis import Problem, warning
+from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.domain import Job
 from pragmatic_ddd.errors import PragmaticError, SubscriptionError
 from pragmatic_ddd_app.declarations.recurring import runs_job

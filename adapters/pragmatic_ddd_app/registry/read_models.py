@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd_app.declarations.subscription import Subscription

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions
 

@@ -11,11 +11,11 @@ import punq
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.events import SubscriberRegistry
 from pragmatic_ddd.application.inbox import OnceSubscriber
+from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, ISubscriberRegistry

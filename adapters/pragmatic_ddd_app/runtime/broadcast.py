@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 
 import attrs
 
-from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.broadcast import BrokerBroadcastMessenger
+from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.application.message_context import inherited_headers
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (

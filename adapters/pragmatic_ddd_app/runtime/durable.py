@@ -8,7 +8,6 @@ from typing import cast
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IStoresMessages
 from pragmatic_ddd.application.durable.health import DeliveryHealth
 from pragmatic_ddd.application.durable.intake import Intake
@@ -16,6 +15,7 @@ from pragmatic_ddd.application.durable.monitor import DeliveryMonitor
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.rate_limiter import RateLimiter
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
+from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.application.outbox.relay.collaborators import CopierFactory
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import IEventManager, IOutboxStore

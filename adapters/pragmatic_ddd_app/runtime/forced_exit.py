@@ -15,8 +15,8 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.process import has_awaited_threads
-from pragmatic_ddd.application.threads import start_thread
+from pragmatic_ddd.application.background.process import has_awaited_threads
+from pragmatic_ddd.application.background.threads import start_thread
 
 _logger = logging.getLogger(__name__)
 

@@ -42,9 +42,9 @@ from collections.abc import Callable, Iterator
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 
-from pragmatic_ddd.application.arguments import check_non_blank, safe_repr
+from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.health import HealthReport
-from pragmatic_ddd.application.threads import start_thread
+from pragmatic_ddd.application.inputs.arguments import check_non_blank, safe_repr
 from pragmatic_ddd.errors import ConfigurationError
 
 _logger = logging.getLogger(__name__)

@@ -11,12 +11,12 @@ from typing import Self
 import attrs
 
 from pragmatic_ddd import _test_run
-from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.background.process import call_at_exit, reset_in_child
+from pragmatic_ddd.application.background.signals import ChildSignalReset
 from pragmatic_ddd.application.health import ComponentHealth, HealthReport
-from pragmatic_ddd.application.main_loop import run_main
+from pragmatic_ddd.application.inputs.arguments import check_type
+from pragmatic_ddd.application.launch.main_loop import run_main
 from pragmatic_ddd.application.outbox.relay.service import RelayApplication
-from pragmatic_ddd.application.process import call_at_exit, reset_in_child
-from pragmatic_ddd.application.signals import ChildSignalReset
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IEventManager, ILifecycle
 from pragmatic_ddd_app.registry.selection import ALL_SUBSCRIBERS, Selection

@@ -9,12 +9,12 @@ import time
 from collections.abc import Callable
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IReportsHealth, IWaitsUntilIdle
 from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.inputs.arguments import offers
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.outbox import ConfirmationLoop, OutboxRelay
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
-from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app.doctor.destination_checks import ReceiptWatch

@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Sequence
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.deferral import deferrable
-from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
-from pragmatic_ddd.application.permanent_failures import failure_level
+from pragmatic_ddd.application.background.deferral import deferrable
+from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner, Reminder
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.errors import ClaimLostError, PragmaticError
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
 from pragmatic_ddd_sqlalchemy.read_models.definition import ReadModel

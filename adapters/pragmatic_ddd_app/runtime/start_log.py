@@ -13,9 +13,9 @@ from collections.abc import Collection, Mapping, Sequence
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import may_hold_credentials
-from pragmatic_ddd.application.disabled_loggers import report_disabled_loggers
 from pragmatic_ddd.application.events import BrokerEventManager
+from pragmatic_ddd.application.inputs.arguments import may_hold_credentials
+from pragmatic_ddd.application.logs.disabled_loggers import report_disabled_loggers
 from pragmatic_ddd_app.declarations.recurring import RecurringEvent
 from pragmatic_ddd_app.declarations.subscription import Subscription
 from pragmatic_ddd_app.registry.subscriptions import Subscriptions

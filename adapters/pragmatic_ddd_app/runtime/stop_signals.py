@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Self
 
-from pragmatic_ddd.application.signals import STOP_SIGNALS
-from pragmatic_ddd.application.threads import start_thread
+from pragmatic_ddd.application.background.signals import STOP_SIGNALS
+from pragmatic_ddd.application.background.threads import start_thread
 
 _logger = logging.getLogger(__name__)
 

@@ -9,19 +9,19 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.deferral import deferrable
-from pragmatic_ddd.application.durable.config import DurableConfig
-from pragmatic_ddd.application.events.retries import error_line
-from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.metrics import report_timer_backlogs, report_timer_fired
-from pragmatic_ddd.application.periodic import (
+from pragmatic_ddd.application.background.deferral import deferrable
+from pragmatic_ddd.application.background.periodic import (
     Job,
     PeriodicRunner,
     Purge,
     Reminder,
     delay_after_measuring,
 )
-from pragmatic_ddd.application.permanent_failures import failure_level
+from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.application.events.retries import error_line
+from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
+from pragmatic_ddd.application.metrics import report_timer_backlogs, report_timer_fired
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd.ports.timers import SagaBacklog, TimerBacklog, TimerKind

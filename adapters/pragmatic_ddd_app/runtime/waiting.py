@@ -30,11 +30,11 @@ from typing import Any, Protocol
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.background.process import reset_in_child
+from pragmatic_ddd.application.background.threads import WakeUp, start_thread
 from pragmatic_ddd.application.events.retries import error_line
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.application.message_context import current_cause
-from pragmatic_ddd.application.process import reset_in_child
-from pragmatic_ddd.application.threads import WakeUp, start_thread
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
     ConfigurationError,

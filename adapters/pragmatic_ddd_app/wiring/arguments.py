@@ -8,13 +8,13 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pragmatic_ddd._plain_text import forbidden_character_note
-from pragmatic_ddd.application.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.application.configuration import (
     EnvironmentConfigurationSource,
     LayeredConfigurationSource,
     MappingConfigurationSource,
 )
 from pragmatic_ddd.application.configuration._warnings import MisuseLayer
+from pragmatic_ddd.application.inputs.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd.ports import IConfigurationSource, IEventSerializer, message_headers

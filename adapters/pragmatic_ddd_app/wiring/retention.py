@@ -8,12 +8,12 @@ import attrs
 import sqlalchemy as sa
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import check_type, of_type, one_of
+from pragmatic_ddd.application.background.deferral import deferrable
+from pragmatic_ddd.application.background.periodic import PURGE_INTERVAL, Job, PeriodicRunner, Purge
 from pragmatic_ddd.application.configuration import bind
-from pragmatic_ddd.application.deferral import deferrable
 from pragmatic_ddd.application.inbox.namespaces import check_namespace
-from pragmatic_ddd.application.periodic import PURGE_INTERVAL, Job, PeriodicRunner, Purge
-from pragmatic_ddd.application.permanent_failures import failure_level
+from pragmatic_ddd.application.inputs.arguments import check_type, of_type, one_of
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IConfigurationSource
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table

@@ -5,7 +5,7 @@ from typing import Any
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.domain import DomainEvent, Job
 from pragmatic_ddd.domain.events import redeclaration_problem
 from pragmatic_ddd.domain.names import checked_name

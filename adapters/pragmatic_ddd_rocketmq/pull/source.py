@@ -15,9 +15,9 @@ from typing import Final
 
 import attrs
 
+from pragmatic_ddd.application.background.process import reset_in_child
+from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
-from pragmatic_ddd.application.process import reset_in_child
-from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq.messages import RETRY_PREFIX

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_class, check_count
+from pragmatic_ddd.application.inputs.arguments import check_class, check_count
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import exact_text
 

@@ -21,7 +21,7 @@ from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
 from sqlalchemy.sql import operators
 from sqlalchemy.sql.elements import ExpressionClauseList, Grouping
 
-from pragmatic_ddd.application.arguments import check_count, check_type
+from pragmatic_ddd.application.inputs.arguments import check_count, check_type
 from pragmatic_ddd_sqlalchemy.backends.selection import columns_of
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 

@@ -4,7 +4,7 @@ from typing import Any, NewType, TypeVar, cast
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH
 from pragmatic_ddd.domain.typed_ids import id_class
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
-from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.inputs.arguments import safe_repr
 from pragmatic_ddd.domain.constructor_check import is_read_here
 from pragmatic_ddd.domain.invariants import check_declarations
 from pragmatic_ddd.ports.serialization import ValueCodec

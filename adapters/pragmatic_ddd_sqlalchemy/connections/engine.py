@@ -23,8 +23,8 @@ from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, StaticPool
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
-from pragmatic_ddd.application.process import reset_in_child
+from pragmatic_ddd.application.background.process import reset_in_child
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.backends.connection_options import (
     READ_ONLY,

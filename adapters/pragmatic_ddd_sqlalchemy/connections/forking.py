@@ -24,7 +24,7 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.process import around_fork, reset_in_child
+from pragmatic_ddd.application.background.process import around_fork, reset_in_child
 from pragmatic_ddd_sqlalchemy.instrumentation.listeners import add_listener
 from pragmatic_ddd_sqlalchemy.instrumentation.methods import is_wrapped, wrap_method
 

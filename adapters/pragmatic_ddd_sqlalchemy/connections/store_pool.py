@@ -24,9 +24,9 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
-from pragmatic_ddd.application.loop_factory import require_selector_loops
-from pragmatic_ddd.application.process import reset_in_child
-from pragmatic_ddd.application.threads import IDLE_SECONDS, WakeUp, start_thread
+from pragmatic_ddd.application.background.loop_factory import require_selector_loops
+from pragmatic_ddd.application.background.process import reset_in_child
+from pragmatic_ddd.application.background.threads import IDLE_SECONDS, WakeUp, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy.backends.selection import find_backend, is_embedded
 from pragmatic_ddd_sqlalchemy.connections.application_loop import (

@@ -34,7 +34,7 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
+from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.ports.outbox import current_store_call
 from pragmatic_ddd_sqlalchemy.backends.interfaces.server import IServer, optional_statements
 from pragmatic_ddd_sqlalchemy.backends.selection import server_of

@@ -14,7 +14,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd._plain_text import log_safe
-from pragmatic_ddd.application.log_fields import message_fields
+from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
 from pragmatic_ddd.ports.deliveries import ClaimRequest, DeliveryStatus, Registration, Stored

@@ -18,7 +18,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.log_fields import log_fields
+from pragmatic_ddd.application.logs.log_fields import log_fields
 from pragmatic_ddd.ports.deliveries import (
     MAX_CLAIM_BYTES,
     Claim,

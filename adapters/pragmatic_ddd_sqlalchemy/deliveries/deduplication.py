@@ -18,7 +18,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog, Report
-from pragmatic_ddd.application.log_fields import message_fields
+from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd.ports.outbox_message import OutboxMessage

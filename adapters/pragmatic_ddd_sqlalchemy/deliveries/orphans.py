@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import sqlalchemy as sa
 
 from pragmatic_ddd._plain_text import log_safe
-from pragmatic_ddd.application.log_fields import log_fields
+from pragmatic_ddd.application.logs.log_fields import log_fields
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.deliveries.queues import QueueRows

@@ -11,7 +11,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd._plain_text import log_safe
-from pragmatic_ddd.application.log_fields import delivery_fields
+from pragmatic_ddd.application.logs.log_fields import delivery_fields
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import (

@@ -16,7 +16,7 @@ import re
 from collections.abc import Sequence
 
 from pragmatic_ddd._plain_text import log_safe
-from pragmatic_ddd.application.log_fields import message_fields
+from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.ports.message_headers import OCCURRED_AT
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewRows
 from pragmatic_ddd_sqlalchemy.durable.rows import QueuePosition, QueueRow, delivered_message

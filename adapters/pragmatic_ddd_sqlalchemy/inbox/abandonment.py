@@ -11,8 +11,8 @@ import contextvars
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
+from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.durable.calls import HandlerCall
-from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import TransactionWatch

@@ -9,7 +9,7 @@ from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.durable.calls import current_call
 from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.durable.transaction_record import UNDONE_COMMIT
-from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
+from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 
 _misuse = MisuseLog(__name__)
 

@@ -31,8 +31,8 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import is_callable, safe_repr
 from pragmatic_ddd.application.durable.calls import HandlerCall, current_call
+from pragmatic_ddd.application.inputs.arguments import is_callable, safe_repr
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports.inbox import Handling

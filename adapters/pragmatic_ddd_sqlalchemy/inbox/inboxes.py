@@ -15,9 +15,9 @@ from typing import Generic, cast
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_count, check_type, implements, of_type
 from pragmatic_ddd.application.inbox import Verdict, place_of, verdict_on
 from pragmatic_ddd.application.inbox.watermark import admits, skipped_by
+from pragmatic_ddd.application.inputs.arguments import check_count, check_type, implements, of_type
 from pragmatic_ddd.ports.event_place import BEFORE_ALL
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IInbox
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions, WorkT

@@ -28,7 +28,7 @@ import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd.application.durable.calls import current_call
-from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog
+from pragmatic_ddd.application.outbox.sending.timeouts import Watch, watchdog
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.backends.selection import server_of
 from pragmatic_ddd_sqlalchemy.connections.timeouts import (

@@ -7,7 +7,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot, Entity
 from pragmatic_ddd.domain.constructors import SUBCLASS_ADVICE, watch_subclasses
 from pragmatic_ddd.domain.transient import UnmappedField, is_unmapped

@@ -5,7 +5,7 @@ import re
 
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 
 Position = tuple[dt.datetime, str]
 

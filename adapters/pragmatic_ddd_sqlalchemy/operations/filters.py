@@ -7,8 +7,8 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.configuration.setting_types import parse_datetime
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd.ports.timers import TICK_AGGREGATE_TYPE

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.inputs.arguments import (
     check_count,
     check_non_blank,
     check_type,

@@ -9,7 +9,12 @@ from typing import Any, TypedDict, TypeVar
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, safe_repr
+from pragmatic_ddd.application.inputs.arguments import (
+    check_count,
+    check_type,
+    checked_ids,
+    safe_repr,
+)
 from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
 from pragmatic_ddd_sqlalchemy.deliveries.selection import BLOCKING, by_status
 from pragmatic_ddd_sqlalchemy.durable.rows import DeliveryId, SagaRow, StoredTime

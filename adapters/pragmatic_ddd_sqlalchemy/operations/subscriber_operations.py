@@ -11,14 +11,14 @@ from typing import Any, TypedDict
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.events.consumption import SLOW_HANDLER_THRESHOLD
+from pragmatic_ddd.application.inputs.arguments import (
     check_count,
     check_non_blank,
     check_type,
     checked_ids,
     of_type,
 )
-from pragmatic_ddd.application.events.consumption import SLOW_HANDLER_THRESHOLD
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, of_type
+from pragmatic_ddd.application.inputs.arguments import check_count, check_type, checked_ids, of_type
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerKind
 from pragmatic_ddd_sqlalchemy.backends.selection import force_index
 from pragmatic_ddd_sqlalchemy.durable.rows import TimerKey, TimerRow, TimerSummary

@@ -17,8 +17,8 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import concurrency
 
-from pragmatic_ddd.application.loop_factory import new_event_loop
-from pragmatic_ddd.application.process import reset_in_child
+from pragmatic_ddd.application.background.loop_factory import new_event_loop
+from pragmatic_ddd.application.background.process import reset_in_child
 
 T = TypeVar("T")
 

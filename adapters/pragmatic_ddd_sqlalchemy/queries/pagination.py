@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 from sqlalchemy.sql import operators
 
-from pragmatic_ddd.application.arguments import check_count, check_type, is_callable, of_type
+from pragmatic_ddd.application.inputs.arguments import check_count, check_type, is_callable, of_type
 from pragmatic_ddd.errors import ScrollPositionError
 from pragmatic_ddd.ports import PageRequest, PageResult, ScrollPosition, ScrollResult, ScrollValue
 from pragmatic_ddd_sqlalchemy.backends.interfaces.user_columns import rounded_key_error

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session, sessionmaker
 
-from pragmatic_ddd.application.arguments import check_count, check_type, of_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import check_count, check_type, of_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.backends.connection_options import READ_ONLY
 from pragmatic_ddd_sqlalchemy.backends.selection import transactions_of

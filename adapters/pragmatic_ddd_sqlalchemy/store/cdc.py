@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_count, check_type
+from pragmatic_ddd.application.inputs.arguments import check_count, check_type
 from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_sqlalchemy.backends.interfaces.cdc import NEEDS_SERVER, RECORD_COLUMNS, CdcSql

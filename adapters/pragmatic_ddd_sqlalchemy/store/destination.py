@@ -12,6 +12,7 @@ import time
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.logs.permanent_failures import is_permanent_failure
 from pragmatic_ddd.application.outbox.destination.gate import RecordChange
 from pragmatic_ddd.application.outbox.destination.identity import GROUP_PREFIX, Destination
 from pragmatic_ddd.application.outbox.destination.rule import (
@@ -20,7 +21,6 @@ from pragmatic_ddd.application.outbox.destination.rule import (
     running_leases,
 )
 from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
-from pragmatic_ddd.application.permanent_failures import is_permanent_failure
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.timers import TimerKind

@@ -9,8 +9,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGates
+from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_copy import Copied

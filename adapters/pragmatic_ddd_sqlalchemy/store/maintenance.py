@@ -12,7 +12,7 @@ from typing import Any, TypedDict
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_non_blank, checked_ids
+from pragmatic_ddd.application.inputs.arguments import check_non_blank, checked_ids
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.backends.interfaces.outbox import Statements

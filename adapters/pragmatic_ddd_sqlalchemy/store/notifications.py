@@ -34,10 +34,10 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from pragmatic_ddd.application.background.process import call_at_exit, reset_in_child
+from pragmatic_ddd.application.background.threads import WakeUp, start_thread
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog
-from pragmatic_ddd.application.process import call_at_exit, reset_in_child
-from pragmatic_ddd.application.threads import WakeUp, start_thread
+from pragmatic_ddd.application.outbox.sending.timeouts import Watch, watchdog
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
 from pragmatic_ddd_sqlalchemy.backends.interfaces.notifications import INotifications

@@ -8,9 +8,9 @@ from contextlib import AbstractContextManager, nullcontext
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_count, check_type, of_type
+from pragmatic_ddd.application.background.process import reset_in_child
+from pragmatic_ddd.application.inputs.arguments import check_count, check_type, of_type
 from pragmatic_ddd.application.outbox.config import checked_mode
-from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.outbox_message import (
     Backlog,

@@ -15,7 +15,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.events.retries import error_line
-from pragmatic_ddd.application.log_fields import log_fields
+from pragmatic_ddd.application.logs.log_fields import log_fields
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent

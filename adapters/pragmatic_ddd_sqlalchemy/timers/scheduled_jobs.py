@@ -13,7 +13,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.log_fields import message_fields
+from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.domain.events import generate_job_key, is_default_job_key
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.timers import TimerChange

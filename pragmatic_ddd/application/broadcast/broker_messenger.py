@@ -13,8 +13,8 @@ import datetime as dt
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_non_blank, implements
 from pragmatic_ddd.application.event_origin import occurred_at_of, origin_of
+from pragmatic_ddd.application.inputs.arguments import check_non_blank, implements
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
     BroadcastEnvelopeError,

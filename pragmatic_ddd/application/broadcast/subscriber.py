@@ -15,8 +15,8 @@ from typing import Generic, TypeVar
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import implements, is_callable, non_blank, of_type
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.inputs.arguments import implements, is_callable, non_blank, of_type
 from pragmatic_ddd.application.message_context import inherited_headers
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.names import is_name

@@ -11,7 +11,6 @@ from typing import Any, TypeVar, cast, get_type_hints
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import RedactedValueError, check_port, may_hold_credentials
 from pragmatic_ddd.application.configuration._warnings import scope_of
 from pragmatic_ddd.application.configuration.setting_types import (
     Parser,
@@ -31,6 +30,11 @@ from pragmatic_ddd.application.configuration.spelling import (
     unknown_variables,
 )
 from pragmatic_ddd.application.configuration.starter_settings import starter_problems
+from pragmatic_ddd.application.inputs.arguments import (
+    RedactedValueError,
+    check_port,
+    may_hold_credentials,
+)
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 

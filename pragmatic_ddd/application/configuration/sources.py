@@ -8,7 +8,7 @@ from pathlib import Path
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_port, check_type, of_type
+from pragmatic_ddd.application.inputs.arguments import check_port, check_type, of_type
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 

@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl, unquote, unquote_to_bytes
 
 import attrs
 
-from pragmatic_ddd.application.arguments import RedactedValueError, may_hold_credentials
+from pragmatic_ddd.application.inputs.arguments import RedactedValueError, may_hold_credentials
 
 ENCODE_CREDENTIALS: Final = (
     "percent-encode special characters in the user name and password (/ as %2F, ? as %3F, # as "

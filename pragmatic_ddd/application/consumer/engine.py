@@ -22,11 +22,11 @@ from typing import Generic
 
 import attrs
 
+from pragmatic_ddd.application.background.threads import join_all, start_thread
 from pragmatic_ddd.application.consumer.lanes import Lanes
 from pragmatic_ddd.application.consumer.processing import ERROR_BACKOFF_SECONDS, MessageProcessor
 from pragmatic_ddd.application.health import ComponentHealth, consumer_health, least_healthy
-from pragmatic_ddd.application.log_fields import inbound_fields
-from pragmatic_ddd.application.threads import join_all, start_thread
+from pragmatic_ddd.application.logs.log_fields import inbound_fields
 from pragmatic_ddd.errors import SourceFailedError, SourceUnavailableError
 from pragmatic_ddd.ports.consumer import IMessageSource, InboundMessage, RawT
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import attrs
 
+from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner, Reminder
 from pragmatic_ddd.application.events.consumption import is_outage
 from pragmatic_ddd.application.events.dispatch import current_call
 from pragmatic_ddd.application.events.retries import Redeliveries, error_line
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.log_fields import inbound_fields
+from pragmatic_ddd.application.logs.log_fields import inbound_fields
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.metrics import report_stall
-from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Reminder
-from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd.ports.metrics import IEventMetrics, StallReason
 

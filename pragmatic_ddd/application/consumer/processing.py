@@ -36,7 +36,7 @@ from pragmatic_ddd.application.events.retries import (
     report_failed_try,
 )
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.log_fields import inbound_fields
+from pragmatic_ddd.application.logs.log_fields import inbound_fields
 from pragmatic_ddd.errors import EventDeserializationError, SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, InboundMessage, RawT
 

@@ -31,8 +31,8 @@ from pragmatic_ddd.application.durable.isolation import is_poison
 from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
 from pragmatic_ddd.application.durable.outcomes import Failure
 from pragmatic_ddd.application.durable.subscribers import DurableHandler
-from pragmatic_ddd.application.log_fields import delivery_fields
-from pragmatic_ddd.application.permanent_failures import is_permanent_failure
+from pragmatic_ddd.application.logs.log_fields import delivery_fields
+from pragmatic_ddd.application.logs.permanent_failures import is_permanent_failure
 from pragmatic_ddd.domain.events import is_default_job_key
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, DeliveryStatus
 from pragmatic_ddd.ports.message_headers import CORRELATION_ID, MAX_HEADER_LENGTH

@@ -16,8 +16,8 @@ import datetime as dt
 import math
 from collections.abc import Callable, Collection, Sequence
 
+from pragmatic_ddd.application.background.polling import PollInterval
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
-from pragmatic_ddd.application.polling import PollInterval
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
 
 

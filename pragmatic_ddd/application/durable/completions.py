@@ -12,8 +12,8 @@ from concurrent.futures import Future
 
 import attrs
 
+from pragmatic_ddd.application.background.threads import ReusedThreads, Task
 from pragmatic_ddd.application.durable.subscribers import IWorkers
-from pragmatic_ddd.application.threads import ReusedThreads, Task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, IDeliveryStore
 

@@ -28,9 +28,9 @@ from pragmatic_ddd.application.durable.supervision import CallSupervisor, Worker
 from pragmatic_ddd.application.durable.throttle import Throttle
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.inbox.watermark import new_message_id
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
 from pragmatic_ddd.application.metrics import record_metric, report_timeout
-from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.domain.callables import is_true
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 import attrs
 
+from pragmatic_ddd.application.background.process import busy_pool_threads
 from pragmatic_ddd.application.durable.outcomes import Item
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.process import busy_pool_threads
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 
 

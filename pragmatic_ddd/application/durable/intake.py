@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.permanent_failures import mark_permanent
+from pragmatic_ddd.application.logs.permanent_failures import mark_permanent
 from pragmatic_ddd.errors import EventDeserializationError, InboxUnavailableError, PragmaticError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import IDeliveryStore

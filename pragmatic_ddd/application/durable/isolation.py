@@ -24,7 +24,7 @@ from concurrent.futures import Future
 from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import CallSupervisor
-from pragmatic_ddd.application.log_fields import delivery_fields
+from pragmatic_ddd.application.logs.log_fields import delivery_fields
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery
 
 _logger = logging.getLogger(__name__)

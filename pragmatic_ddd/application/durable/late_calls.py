@@ -11,14 +11,14 @@ import time
 from collections.abc import Callable, Sequence
 
 from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd.application.background.process import busy_pool_threads
+from pragmatic_ddd.application.background.threads import JoinableThread
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.leases import Leases
 from pragmatic_ddd.application.durable.loop_watch import LoopWatch
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
-from pragmatic_ddd.application.log_fields import delivery_fields
-from pragmatic_ddd.application.permanent_failures import failure_level
-from pragmatic_ddd.application.process import busy_pool_threads
-from pragmatic_ddd.application.threads import JoinableThread
+from pragmatic_ddd.application.logs.log_fields import delivery_fields
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
 

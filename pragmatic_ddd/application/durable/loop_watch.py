@@ -22,9 +22,9 @@ from collections.abc import Callable
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner
 from pragmatic_ddd.application.durable.calls import HandlerCall
 from pragmatic_ddd.application.durable.supervision import CallSupervisor
-from pragmatic_ddd.application.periodic import Job, PeriodicRunner
 
 _logger = logging.getLogger(__name__)
 _misuse = MisuseLog(__name__)

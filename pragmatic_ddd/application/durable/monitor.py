@@ -11,21 +11,26 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._plain_text import log_safe
-from pragmatic_ddd.application.arguments import offers
-from pragmatic_ddd.application.deferral import deferrable
+from pragmatic_ddd.application.background.deferral import deferrable
+from pragmatic_ddd.application.background.periodic import (
+    Job,
+    PeriodicRunner,
+    Purge,
+    delay_after_measuring,
+)
 from pragmatic_ddd.application.durable.health import DeliveryHealth
 from pragmatic_ddd.application.durable.outcomes import Item
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.application.log_fields import delivery_fields
+from pragmatic_ddd.application.inputs.arguments import offers
+from pragmatic_ddd.application.logs.log_fields import delivery_fields
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.metrics import (
     report_stall,
     report_subscriber_backlogs,
     report_throttling,
     report_timeout,
 )
-from pragmatic_ddd.application.periodic import Job, PeriodicRunner, Purge, delay_after_measuring
-from pragmatic_ddd.application.permanent_failures import failure_level
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.deliveries import IDeliveryStore, Registration, SubscriberBacklog
 from pragmatic_ddd.ports.metrics import IEventMetrics, StallReason

@@ -6,7 +6,7 @@ from typing import NamedTuple, Protocol
 import attrs
 from attrs.validators import optional
 
-from pragmatic_ddd.application.arguments import between, of_type
+from pragmatic_ddd.application.inputs.arguments import between, of_type
 
 
 @attrs.frozen

@@ -12,6 +12,9 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from weakref import WeakSet
 
+from pragmatic_ddd.application.background.periodic import Reminder
+from pragmatic_ddd.application.background.process import call_before_thread_pools_close
+from pragmatic_ddd.application.background.threads import JoinableThread, WakeUp
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.claim_timetable import ClaimTimetable
 from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE, DurableConfig
@@ -25,11 +28,8 @@ from pragmatic_ddd.application.durable.shutdown import Shutdown, State
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import WorkerReplaced
 from pragmatic_ddd.application.events.retries import error_line
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.periodic import Reminder
-from pragmatic_ddd.application.permanent_failures import failure_level
-from pragmatic_ddd.application.process import call_before_thread_pools_close
-from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import (

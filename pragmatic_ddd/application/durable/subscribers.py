@@ -8,10 +8,10 @@ from typing import Protocol, TypeVar
 
 import attrs
 
+from pragmatic_ddd.application.background.threads import ReusedThreads, Task
 from pragmatic_ddd.application.durable.batch_limit import BatchLimit
 from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.application.durable.rate_limits import IRateLimiter
-from pragmatic_ddd.application.threads import ReusedThreads, Task
 from pragmatic_ddd.domain.events import DomainEvent, is_default_job_key
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue, ClaimRequest
 from pragmatic_ddd.ports.outbox_message import OutboxMessage

@@ -11,12 +11,12 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple, TypeVar
 
 from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.durable.calls import Callback, HandlerCall, current_call
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber, IWorkers
 from pragmatic_ddd.application.events.handler_errors import release_frames
-from pragmatic_ddd.application.log_fields import delivery_fields
-from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
-from pragmatic_ddd.application.threads import start_thread
+from pragmatic_ddd.application.logs.log_fields import delivery_fields
+from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.events.consumption import (
     SLOW_HANDLER_THRESHOLD,
     Delay,
@@ -39,8 +39,8 @@ from pragmatic_ddd.application.events.wire_format import (
     direct_message,
     is_source,
 )
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
-from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,

@@ -28,7 +28,7 @@ from pragmatic_ddd.application.events.wire_format import (
     Addressee,
     ReceivedEvent,
 )
-from pragmatic_ddd.application.log_lines import error_text
+from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
 from pragmatic_ddd.application.metrics import record_metric, report_unrecognized
 from pragmatic_ddd.domain.events import DomainEvent

@@ -7,7 +7,7 @@ from typing import Final
 
 from pragmatic_ddd.application.events.retries import Failure
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_AT
-from pragmatic_ddd.application.log_lines import error_text
+from pragmatic_ddd.application.logs.log_lines import error_text
 
 _MAX_ERROR_CHARACTERS: Final = 2000
 _SHORT_ERROR_CHARACTERS: Final = 200

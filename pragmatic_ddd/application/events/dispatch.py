@@ -18,10 +18,10 @@ from concurrent.futures import Future
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
-from pragmatic_ddd.application.log_lines import error_text
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
+from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.domain.callables import is_true
 from pragmatic_ddd.domain.event_snapshot import snapshot_of

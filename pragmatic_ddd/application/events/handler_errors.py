@@ -4,7 +4,7 @@ import signal
 import traceback
 from collections.abc import Iterator
 
-from pragmatic_ddd.application.threads import in_main_thread
+from pragmatic_ddd.application.background.threads import in_main_thread
 
 
 def as_failure(error: BaseException) -> Exception:

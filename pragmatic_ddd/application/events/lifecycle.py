@@ -6,7 +6,7 @@ import threading
 
 import attrs
 
-from pragmatic_ddd.application.process import warn_of_late_patching
+from pragmatic_ddd.application.background.process import warn_of_late_patching
 from pragmatic_ddd.errors import InfrastructureError
 
 

@@ -13,7 +13,7 @@ from attrs import validators
 from pragmatic_ddd._plain_text import log_safe
 from pragmatic_ddd.application.events.consumption import SubscribersFailedError
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
-from pragmatic_ddd.application.log_lines import error_text
+from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.ports.consumer import Failure as Failure  # noqa: PLC0414  # released here
 
 _Logger: TypeAlias = logging.Logger | logging.LoggerAdapter[logging.Logger]

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import implements, is_callable
 from pragmatic_ddd.application.configuration.binding import warn_of_unknown_key
 from pragmatic_ddd.application.configuration.sources import (
     keys_of,
@@ -16,6 +15,7 @@ from pragmatic_ddd.application.configuration.sources import (
 )
 from pragmatic_ddd.application.configuration.spelling import TYPO, NameMatcher
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
+from pragmatic_ddd.application.inputs.arguments import implements, is_callable
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError

@@ -22,11 +22,11 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.events.null_ids import is_null_id
-from pragmatic_ddd.application.json_members import members_of, starts_object
+from pragmatic_ddd.application.inputs.arguments import safe_repr
+from pragmatic_ddd.application.inputs.json_members import members_of, starts_object
+from pragmatic_ddd.application.inputs.timestamp import TIMESTAMP
 from pragmatic_ddd.application.message_context import inherited_headers
-from pragmatic_ddd.application.timestamp import TIMESTAMP
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd.ports import message_headers

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type, implements
 from pragmatic_ddd.application.identifiers.segments import SegmentIdGenerator
+from pragmatic_ddd.application.inputs.arguments import check_type, implements
 from pragmatic_ddd.errors import UnknownIdSequenceError
 from pragmatic_ddd.ports.identifiers import IIdSegmentAllocator
 

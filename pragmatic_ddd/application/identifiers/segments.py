@@ -19,9 +19,14 @@ from typing import NoReturn
 import attrs
 from attrs.validators import ge
 
-from pragmatic_ddd.application.arguments import check_count, check_non_blank, implements, of_type
-from pragmatic_ddd.application.process import reset_in_child
-from pragmatic_ddd.application.threads import StartThread, start_thread
+from pragmatic_ddd.application.background.process import reset_in_child
+from pragmatic_ddd.application.background.threads import StartThread, start_thread
+from pragmatic_ddd.application.inputs.arguments import (
+    check_count,
+    check_non_blank,
+    implements,
+    of_type,
+)
 from pragmatic_ddd.errors import IdAllocationError
 from pragmatic_ddd.ports.identifiers import IIdSegmentAllocator
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_count, implements, of_type, offers
+from pragmatic_ddd.application.inputs.arguments import check_count, implements, of_type, offers
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import IdSequenceExhaustedError
 from pragmatic_ddd.ports.identifiers import IBatchIdGenerator, IIdGenerator

@@ -13,9 +13,15 @@ from typing import Generic, Protocol, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_class, is_callable, of_type, offers, safe_repr
 from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import is_redriven
+from pragmatic_ddd.application.inputs.arguments import (
+    check_class,
+    is_callable,
+    of_type,
+    offers,
+    safe_repr,
+)
 from pragmatic_ddd.application.message_context import event_fields
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import is_true, synchronous_result

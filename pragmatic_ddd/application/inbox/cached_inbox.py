@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IInbox, IInboxCache
 

@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements, is_callable
 from pragmatic_ddd.application.inbox.arrival import fetched_arrival_of
+from pragmatic_ddd.application.inputs.arguments import implements, is_callable
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace

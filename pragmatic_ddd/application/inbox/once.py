@@ -13,11 +13,11 @@ from typing import Generic, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements, is_callable, non_blank
 from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import arrival_of, fetched_arrival_of
 from pragmatic_ddd.application.inbox.gap_policies import Wait
 from pragmatic_ddd.application.inbox.recent_events import RecentEvents
+from pragmatic_ddd.application.inputs.arguments import implements, is_callable, non_blank
 from pragmatic_ddd.application.message_context import event_fields
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventGapError

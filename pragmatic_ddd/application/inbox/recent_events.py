@@ -9,8 +9,8 @@ import threading
 from collections import OrderedDict
 
 from pragmatic_ddd._misuse import MisuseLog
+from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.message_context import event_fields
-from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.domain.events import DomainEvent
 
 _misuse = MisuseLog(__name__)

@@ -14,8 +14,8 @@ before they send it::
         heartbeat                liveness and readiness
         maintenance              retention, rescheduling of blocked rows, backlog metrics
     confirmation                 with change data capture: marks what the connector has sent
-    delivery/                    used by both paths
-        sending                  sends each aggregate's messages in order
+    sending/                     used by both paths
+        ordered                  sends each aggregate's messages in order
         failure_classification   treats a failed send as an outage, a retry or a dead letter
         results                  collects results and writes them to the store in bulk
         slow_sends, timeouts     keep one slow call from stalling the other aggregates
@@ -24,11 +24,11 @@ before they send it::
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.confirmation import ConfirmationLoop
-from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
+from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.unit_of_work import OutboxRecorder, OutboxUnitOfWork
 
 __all__ = [
@@ -48,7 +48,9 @@ __all__ = [
 _moved_modules.register(
     __name__,
     {
-        "health": "delivery.failure_classification",
+        "delivery": "sending",
+        "delivery.failure_classification": "sending.failure_classification",
+        "health": "sending.failure_classification",
         "recorder": "unit_of_work",
         "relay_round": "relay.batches",
     },

@@ -7,10 +7,10 @@ import random
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import of_type
+from pragmatic_ddd.application.background.periodic import Reminder
+from pragmatic_ddd.application.inputs.arguments import of_type
+from pragmatic_ddd.application.logs.permanent_failures import needs_reminder
 from pragmatic_ddd.application.metrics import record_metric
-from pragmatic_ddd.application.periodic import Reminder
-from pragmatic_ddd.application.permanent_failures import needs_reminder
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.metrics import IEventMetrics
 

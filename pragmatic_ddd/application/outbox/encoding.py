@@ -11,15 +11,15 @@ from attrs import validators
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd._plain_text import forbidden_character_note
-from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.event_origin import with_origin
+from pragmatic_ddd.application.inputs.arguments import implements, is_callable, of_type
+from pragmatic_ddd.application.inputs.timestamp import parsed_timestamp
 from pragmatic_ddd.application.message_context import (
     event_fields,
     handled_correlation_id,
     headers_given_to,
     headers_inherited_by,
 )
-from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.entity import message_key
 from pragmatic_ddd.domain.events import DomainEvent

@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections.abc import Collection
 from typing import Protocol
 
-from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
 

@@ -15,7 +15,13 @@ import attrs
 from attrs.validators import optional
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type, offers
+from pragmatic_ddd.application.inputs.arguments import (
+    check_type,
+    implements,
+    is_callable,
+    of_type,
+    offers,
+)
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.unit_of_work import ChangeSet, RepositoryUnitOfWork

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.domain.callables import warn_if_async
 from pragmatic_ddd.errors import ConfigurationError
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 import attrs
 from attrs.validators import optional
 
-from pragmatic_ddd.application.arguments import check_non_blank, check_type, implements
+from pragmatic_ddd.application.inputs.arguments import check_non_blank, check_type, implements
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError, ReconciliationError
 from pragmatic_ddd.ports.projections import (
     IAggregateVersionResolver,

@@ -16,7 +16,7 @@ from uuid import UUID
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.errors import ScrollPositionError
 from pragmatic_ddd.ports.queries import ScrollPosition, ScrollValue
 

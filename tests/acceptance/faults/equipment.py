@@ -9,10 +9,10 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import sessionmaker
 
-from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
+from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
 from pragmatic_ddd.ports import PublishPath, Reservation
 from pragmatic_ddd.ports.outbox_message import StoredMessage
 from pragmatic_ddd_local import CountingMetrics

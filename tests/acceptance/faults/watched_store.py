@@ -20,7 +20,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.deferral import is_deferrable
+from pragmatic_ddd.application.background.deferral import is_deferrable
 from pragmatic_ddd.ports.outbox_message import (
     Backlog,
     ClaimedMessage,

@@ -9,8 +9,8 @@ import pytest
 import pragmatic_ddd.application
 import pragmatic_ddd_relay
 import pragmatic_ddd_sqlalchemy
+from pragmatic_ddd.application.background.threads import WakeUp
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.application.threads import WakeUp
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes
 from pragmatic_ddd.testing.messages import a_message
 from tests.acceptance.kinds.virtual_time import VirtualTime

@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from pragmatic_ddd.application import disabled_loggers
+from pragmatic_ddd.application.logs import disabled_loggers
 from pragmatic_ddd.errors import (
     ConfigurationError,
     EventSerializationError,

@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd import DomainEvent
-from pragmatic_ddd.application import threads
+from pragmatic_ddd.application.background import threads
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import Registration
 from pragmatic_ddd_app import Application, Job, Router, enqueue

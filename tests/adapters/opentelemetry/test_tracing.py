@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.outbox import EventEncoding
-from pragmatic_ddd.application.outbox.delivery.sending import is_pipelined, publishes_runs
+from pragmatic_ddd.application.outbox.sending.ordered import is_pipelined, publishes_runs
 from pragmatic_ddd.errors import EventRejectedError, SubscriptionError
 from pragmatic_ddd.ports import Receipt
 from pragmatic_ddd_local import InMemoryEventManager, ThreadPoolEventManager

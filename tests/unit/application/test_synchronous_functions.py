@@ -8,7 +8,7 @@ from concurrent.futures import Future
 import pytest
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
-from pragmatic_ddd.application.arguments import check_port
+from pragmatic_ddd.application.commits.registered_work import Registration
 from pragmatic_ddd.application.events import SubscriberRegistry
 from pragmatic_ddd.application.gateways import (
     ExternalCall,
@@ -16,8 +16,8 @@ from pragmatic_ddd.application.gateways import (
     QueryGateway,
     WriteGateway,
 )
+from pragmatic_ddd.application.inputs.arguments import check_port
 from pragmatic_ddd.application.queries import ProjectorRegistry
-from pragmatic_ddd.application.registered_work import Registration
 from pragmatic_ddd.domain import EntityRule, MessageCode, RuleItem, TrackedList
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import IBroadcastMessenger

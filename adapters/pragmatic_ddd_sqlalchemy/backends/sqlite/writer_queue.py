@@ -17,7 +17,7 @@ from concurrent.futures import Future
 import sqlalchemy as sa
 from sqlalchemy.util import concurrency
 
-from pragmatic_ddd.application.process import reset_in_child
+from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd_sqlalchemy.primitives.event_loops import can_await
 
 

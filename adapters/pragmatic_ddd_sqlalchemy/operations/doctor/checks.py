@@ -11,7 +11,6 @@ import attrs
 import sqlalchemy as sa
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import of_type, safe_repr
 from pragmatic_ddd.application.diagnosis import (
     Finding,
     Problem,
@@ -20,9 +19,10 @@ from pragmatic_ddd.application.diagnosis import (
     problem_of,
     warning,
 )
+from pragmatic_ddd.application.inputs.arguments import of_type, safe_repr
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
+from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
 from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd.ports import OutboxMode, PublishPath
 from pragmatic_ddd_sqlalchemy.backends.interfaces.doctor import LONG_TRANSACTION, IDatabaseChecks

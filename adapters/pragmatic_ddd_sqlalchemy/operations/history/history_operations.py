@@ -5,7 +5,12 @@ import logging
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_count, check_non_blank, check_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import (
+    check_count,
+    check_non_blank,
+    check_type,
+    safe_repr,
+)
 from pragmatic_ddd.domain.typed_ids import (
     AnyId,
     id_text,

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_non_blank, check_type, checked_ids
+from pragmatic_ddd.application.inputs.arguments import check_non_blank, check_type, checked_ids
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_claim import STORED_RECEIPT
 from pragmatic_ddd.ports.outbox_message import OutboxMode, OutboxStatus

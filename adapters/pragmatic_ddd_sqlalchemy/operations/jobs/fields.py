@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.typed_ids import id_text, is_id

@@ -9,13 +9,13 @@ from typing import TypeVar
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import (
+from pragmatic_ddd.application.inputs.arguments import (
     check_count,
     check_non_blank,
     check_type,
     checked_ids,
 )
-from pragmatic_ddd.application.log_fields import message_fields
+from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.outbox_message import OutboxEntry, OutboxMessage

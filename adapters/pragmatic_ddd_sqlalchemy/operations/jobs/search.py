@@ -11,7 +11,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.inputs.arguments import check_type, safe_repr
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.operations.jobs.fields import FieldFilter, document_of
 from pragmatic_ddd_sqlalchemy.operations.jobs.sources import Source, Sources

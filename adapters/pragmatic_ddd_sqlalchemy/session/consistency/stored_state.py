@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session, attributes, selectinload, undefer
 
-from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.inputs.arguments import check_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection, read_only

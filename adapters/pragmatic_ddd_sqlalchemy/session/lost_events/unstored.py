@@ -19,7 +19,7 @@ import attrs
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd._orm import ORM_STATE
-from pragmatic_ddd.application.unstored_events import (
+from pragmatic_ddd.application.commits.unstored_events import (
     UNIT_OF_WORK_ENDED,
     pending_names,
     unstored_names,

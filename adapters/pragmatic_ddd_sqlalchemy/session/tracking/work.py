@@ -11,7 +11,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, class_mapper, object_session
 from sqlalchemy.orm.attributes import instance_state
 
-from pragmatic_ddd.application.untracked_aggregates import UntrackedAggregates
+from pragmatic_ddd.application.commits.untracked_aggregates import UntrackedAggregates
 from pragmatic_ddd.domain import AggregateRoot, Saga
 from pragmatic_ddd.domain.invariants import check_declarations, invariants_of
 from pragmatic_ddd.domain.pending import (

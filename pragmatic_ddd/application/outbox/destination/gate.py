@@ -18,17 +18,17 @@ from typing import Protocol
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.deferral import DeferredError, deferrable
+from pragmatic_ddd.application.background.deferral import DeferredError, deferrable
+from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner
+from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig, mode_of
-from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.destination import rule
 from pragmatic_ddd.application.outbox.destination.identity import Destination, destination_of
 from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
+from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
 from pragmatic_ddd.application.outbox.store_internals import internals_of
-from pragmatic_ddd.application.periodic import Job, PeriodicRunner
-from pragmatic_ddd.application.permanent_failures import failure_level
-from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox_message import OutboxMode

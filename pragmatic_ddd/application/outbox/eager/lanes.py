@@ -21,7 +21,7 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.outbox.delivery.results import BatchResults
+from pragmatic_ddd.application.outbox.sending.results import BatchResults
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
 
 # Another process usually finishes the predecessor within milliseconds, so retry quickly at first.

@@ -30,7 +30,17 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type, offers
+from pragmatic_ddd.application.background.periodic import Reminder
+from pragmatic_ddd.application.background.process import call_at_exit, reset_in_child
+from pragmatic_ddd.application.background.threads import join_all, start_thread
+from pragmatic_ddd.application.inputs.arguments import (
+    check_type,
+    implements,
+    is_callable,
+    of_type,
+    offers,
+)
+from pragmatic_ddd.application.logs.permanent_failures import needs_reminder
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.config import (
@@ -38,32 +48,28 @@ from pragmatic_ddd.application.outbox.config import (
     OutboxRelayConfig,
     mode_of,
 )
-from pragmatic_ddd.application.outbox.delivery.failure_classification import (
-    BrokerHealth,
-    ResultClassifier,
-)
-from pragmatic_ddd.application.outbox.delivery.results import BatchResults, Sender, report_sent
-from pragmatic_ddd.application.outbox.delivery.sending import (
-    LaneDelivery,
-    is_pipelined,
-    publishes_runs,
-)
-from pragmatic_ddd.application.outbox.delivery.slow_sends import MAX_EXTRA_THREADS, log_slow_send
-from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog, with_limits
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
 from pragmatic_ddd.application.outbox.eager.handover import RelayHandover
 from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane, Lane
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.application.outbox.relay_progress import RelayProgress
+from pragmatic_ddd.application.outbox.sending.failure_classification import (
+    BrokerHealth,
+    ResultClassifier,
+)
+from pragmatic_ddd.application.outbox.sending.ordered import (
+    LaneDelivery,
+    is_pipelined,
+    publishes_runs,
+)
+from pragmatic_ddd.application.outbox.sending.results import BatchResults, Sender, report_sent
+from pragmatic_ddd.application.outbox.sending.slow_sends import MAX_EXTRA_THREADS, log_slow_send
+from pragmatic_ddd.application.outbox.sending.timeouts import Watch, watchdog, with_limits
 from pragmatic_ddd.application.outbox.store_internals import (
     IStoreInternals,
     internals_of,
     may_bypass_claim,
 )
-from pragmatic_ddd.application.periodic import Reminder
-from pragmatic_ddd.application.permanent_failures import needs_reminder
-from pragmatic_ddd.application.process import call_at_exit, reset_in_child
-from pragmatic_ddd.application.threads import join_all, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, PragmaticError
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath

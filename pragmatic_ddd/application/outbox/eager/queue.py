@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.outbox.delivery.results import BatchResults
+from pragmatic_ddd.application.background.threads import IDLE_SECONDS
 from pragmatic_ddd.application.outbox.eager.lanes import (
     Capacity,
     DueClaim,
@@ -16,7 +16,7 @@ from pragmatic_ddd.application.outbox.eager.lanes import (
     Lane,
     LaneTable,
 )
-from pragmatic_ddd.application.threads import IDLE_SECONDS
+from pragmatic_ddd.application.outbox.sending.results import BatchResults
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
 
 

@@ -19,18 +19,24 @@ from collections.abc import Callable
 
 import attrs
 
-from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.background.threads import (
+    ReusedThreads,
+    StartTask,
+    Task,
+    WakeUp,
+    start_task,
+)
+from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
-from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults
-from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery
-from pragmatic_ddd.application.outbox.delivery.slow_sends import (
+from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
+from pragmatic_ddd.application.outbox.sending.ordered import BatchDelivery
+from pragmatic_ddd.application.outbox.sending.results import Batch, BatchResults
+from pragmatic_ddd.application.outbox.sending.slow_sends import (
     SLOW_BATCH_SECONDS,
     StandIn,
     deliver_with_stand_in,
 )
-from pragmatic_ddd.application.threads import ReusedThreads, StartTask, Task, WakeUp, start_task
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore, ISingleConnectionStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage

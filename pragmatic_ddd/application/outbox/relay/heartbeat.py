@@ -10,9 +10,9 @@ import attrs
 
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
-from pragmatic_ddd.application.outbox.delivery.results import Batch, Sender
-from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery
+from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
+from pragmatic_ddd.application.outbox.sending.ordered import BatchDelivery
+from pragmatic_ddd.application.outbox.sending.results import Batch, Sender
 from pragmatic_ddd.application.outbox.store_internals import INTERNALS
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage

@@ -21,18 +21,20 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type, implements, of_type, offers
-from pragmatic_ddd.application.disabled_loggers import report_disabled_loggers
+from pragmatic_ddd.application.background.polling import PollInterval
+from pragmatic_ddd.application.background.process import call_at_exit, reset_in_child
+from pragmatic_ddd.application.background.threads import (
+    JoinableThread,
+    ReusedThreads,
+    WakeUp,
+    in_main_thread,
+)
 from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.inputs.arguments import check_type, implements, of_type, offers
+from pragmatic_ddd.application.logs.disabled_loggers import report_disabled_loggers
 from pragmatic_ddd.application.metrics import NoMetrics, report_round
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery.failure_classification import (
-    BrokerHealth,
-    ResultClassifier,
-)
-from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery, delivery_for
-from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.destination.gate import DestinationGate, gate_for
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
 from pragmatic_ddd.application.outbox.relay.collaborators import RelayCollaborators
@@ -40,14 +42,12 @@ from pragmatic_ddd.application.outbox.relay.copying import CopyRounds
 from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from pragmatic_ddd.application.outbox.relay.subscriber_check import warn_of_no_subscribers
-from pragmatic_ddd.application.polling import PollInterval
-from pragmatic_ddd.application.process import call_at_exit, reset_in_child
-from pragmatic_ddd.application.threads import (
-    JoinableThread,
-    ReusedThreads,
-    WakeUp,
-    in_main_thread,
+from pragmatic_ddd.application.outbox.sending.failure_classification import (
+    BrokerHealth,
+    ResultClassifier,
 )
+from pragmatic_ddd.application.outbox.sending.ordered import BatchDelivery, delivery_for
+from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IListeningStore, IOutboxStore

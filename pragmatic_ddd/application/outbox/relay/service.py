@@ -26,11 +26,11 @@ from types import FrameType
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.arguments import of_type, safe_repr
-from pragmatic_ddd.application.log_lines import describe_error
+from pragmatic_ddd.application.background.signals import STOP_SIGNALS, ChildSignalReset
+from pragmatic_ddd.application.inputs.arguments import of_type, safe_repr
+from pragmatic_ddd.application.logs.log_lines import describe_error
 from pragmatic_ddd.application.outbox.config import mode_of
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
-from pragmatic_ddd.application.signals import STOP_SIGNALS, ChildSignalReset
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import ILifecycle, OutboxMode
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.outbox.delivery import results
+from pragmatic_ddd.application.outbox.sending import results
 from tests.acceptance.faults.broker.journal import Copy, copies
 from tests.acceptance.faults.broker.server import Conduct
 from tests.acceptance.faults.crew import Crew

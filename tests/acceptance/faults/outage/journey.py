@@ -12,10 +12,10 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import sessionmaker
 
-from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
+from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import IStoredEventPublisher, OutboxMessage, Receipt
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.application.event_origin import origin_of
-from pragmatic_ddd.application.main_loop import run_main
+from pragmatic_ddd.application.launch.main_loop import run_main
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
 from tests.adapters.app.shop import (
     FAST_RETRIES,

@@ -15,7 +15,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from pragmatic_ddd.application import polling
+from pragmatic_ddd.application.background import polling
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from pragmatic_ddd_app.runtime.copier import Copier

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from pragmatic_ddd.application import polling
+from pragmatic_ddd.application.background import polling
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.application.outbox.relay.loop import RelayPace
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance

@@ -13,8 +13,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from pragmatic_ddd.application import loop_factory
-from pragmatic_ddd.application.main_loop import run_main
+from pragmatic_ddd.application.background import loop_factory
+from pragmatic_ddd.application.launch.main_loop import run_main
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_rabbitmq.transport import _wait_for_any
 from pragmatic_ddd_relay import RelayService

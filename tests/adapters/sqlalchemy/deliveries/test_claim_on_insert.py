@@ -7,6 +7,7 @@ import time
 import attrs
 import pytest
 
+from pragmatic_ddd.application.background.threads import WakeUp
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.durable.processing import DeliveryProcessor
 from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
@@ -16,7 +17,6 @@ from pragmatic_ddd.application.durable.subscribers import (
     ThreadWorkers,
 )
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.application.threads import WakeUp
 from pragmatic_ddd_sqlalchemy.deliveries.store import SqlAlchemyDeliveryStore
 from tests.support.durable.service import (
     HOUR,

@@ -10,7 +10,7 @@ import threading
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd.application import periodic
+from pragmatic_ddd.application.background import periodic
 from pragmatic_ddd_app import Retry, RetryLater
 from pragmatic_ddd_relay import RelayService
 from tests.support.durable.service import (

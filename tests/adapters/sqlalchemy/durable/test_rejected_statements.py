@@ -6,10 +6,10 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
-from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
-from pragmatic_ddd.application.permanent_failures import failure_level
+from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
 from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
 from pragmatic_ddd_app import RateLimit, Router
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
@@ -54,7 +54,9 @@ def faulty_statements():
 
 @pytest.fixture
 def app(tmp_path, monkeypatch, faulty_statements):
-    monkeypatch.setattr("pragmatic_ddd.application.periodic.PURGE_INTERVAL", HOUR / 36_000)
+    monkeypatch.setattr(
+        "pragmatic_ddd.application.background.periodic.PURGE_INTERVAL", HOUR / 36_000
+    )
     engine = create_sqlite_engine(tmp_path / "shop.db")
     metadata = sa.MetaData()
     view = sa.Table("steps", metadata, sa.Column("id", sa.Integer, primary_key=True))

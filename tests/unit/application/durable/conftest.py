@@ -8,7 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from pragmatic_ddd.application import periodic
+from pragmatic_ddd.application.background import periodic
+from pragmatic_ddd.application.background.polling import PollInterval
 from pragmatic_ddd.application.durable import (
     claim_timetable,
     completions,
@@ -20,7 +21,6 @@ from pragmatic_ddd.application.durable import (
     scheduler,
     supervision,
 )
-from pragmatic_ddd.application.polling import PollInterval
 from pragmatic_ddd.ports import deliveries
 from tests.unit.application.durable import primitives
 from tests.unit.application.durable.harness import Harness

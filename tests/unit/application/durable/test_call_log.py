@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from pragmatic_ddd.application.durable.config import Retry, RetryLater
-from pragmatic_ddd.application.permanent_failures import mark_permanent
+from pragmatic_ddd.application.logs.permanent_failures import mark_permanent
 from pragmatic_ddd.errors import InboxUnavailableError
 from tests.unit.application.durable.builders import queues, seconds
 

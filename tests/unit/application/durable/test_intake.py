@@ -9,7 +9,7 @@ import pytest
 
 from pragmatic_ddd.application.durable import intake as intake_module
 from pragmatic_ddd.application.durable.intake import Intake
-from pragmatic_ddd.application.permanent_failures import is_permanent_failure
+from pragmatic_ddd.application.logs.permanent_failures import is_permanent_failure
 from pragmatic_ddd.errors import EventDeserializationError, InboxUnavailableError, OutboxStoreError
 from tests.unit.application.durable.builders import Step, labels_of, received
 

@@ -9,7 +9,6 @@ from typing import ClassVar
 import attrs
 import pytest
 
-from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.broadcast import IntegrationEvent
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import (
@@ -19,6 +18,7 @@ from pragmatic_ddd.application.events import (
     ConfigurableTopicResolver,
     ReceivedEvent,
 )
+from pragmatic_ddd.application.inputs.arguments import implements, of_type
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.events import attributes_of, received_event
 from pragmatic_ddd.application.events.wire_format import MAX_ENVELOPE_BYTES
-from pragmatic_ddd.application.json_members import MAX_MEMBERS, members_of
+from pragmatic_ddd.application.inputs.json_members import MAX_MEMBERS, members_of
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_local import InMemoryEventManager, ThreadPoolEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer

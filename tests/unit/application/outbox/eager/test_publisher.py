@@ -8,6 +8,7 @@ from queue import Queue
 
 import pytest
 
+from pragmatic_ddd.application.background.threads import JoinableThread
 from pragmatic_ddd.application.outbox import (
     BrokerHealth,
     EagerOutboxPublisher,
@@ -15,7 +16,6 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelayConfig,
 )
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
-from pragmatic_ddd.application.threads import JoinableThread
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports import Delivered, OutboxMessage, OutboxStatus, PublishPath, Receipt
 from pragmatic_ddd.ports.outbox_claim import current_claims

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 import attrs
 import pytest
 
-from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.application.outbox.eager.lanes import FinishedLane, Lane
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
+from pragmatic_ddd.application.outbox.sending.results import BatchResults
 from pragmatic_ddd.ports import ClaimedMessage, Delivered, FailedTry, StoredMessage
 from tests.support.outbox_builders import DEADLINE, a_claim, owned, unowned
 

@@ -1,7 +1,7 @@
 """Messages that are abandoned while their lane is being sent."""
 
-from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
+from pragmatic_ddd.application.outbox.sending.results import BatchResults
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, StoredMessage
 
 

@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 import attrs
 import pytest
 
+from pragmatic_ddd.application.background.threads import Task, start_task
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.relay.batches import RelayRounds, _Prefetch
-from pragmatic_ddd.application.threads import Task, start_task
 from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, OutboxStatus, Receipt
 from pragmatic_ddd.testing.clock import SettableClock

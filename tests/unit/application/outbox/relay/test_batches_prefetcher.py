@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from pragmatic_ddd.application.background.threads import Task, start_task
 from pragmatic_ddd.application.outbox.relay.batches import BatchPrefetcher
-from pragmatic_ddd.application.threads import Task, start_task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage
 from tests.support.outbox_builders import (

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from pragmatic_ddd.application.background.threads import Task, start_task
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.application.outbox.relay.batches import ResultWriter
-from pragmatic_ddd.application.threads import Task, start_task
+from pragmatic_ddd.application.outbox.sending.results import BatchResults
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxStatus, PublishPath
 from pragmatic_ddd.testing.clock import SettableClock

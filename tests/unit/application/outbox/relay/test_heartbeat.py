@@ -6,8 +6,8 @@ import time
 import pytest
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery import results, sending
 from pragmatic_ddd.application.outbox.relay import heartbeat
+from pragmatic_ddd.application.outbox.sending import ordered, results
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes, unavailable, waits_for
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
@@ -28,7 +28,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    for module in (heartbeat, results, sending):
+    for module in (heartbeat, results, ordered):
         monkeypatch.setattr(module, "time", clock)
     return clock
 

@@ -1,0 +1,1 @@
+"""What the repository-based units of work run and check at a commit."""

@@ -1,0 +1,1 @@
+"""Checks of arguments, and parsers for the text in received messages."""

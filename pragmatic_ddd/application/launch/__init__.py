@@ -1,0 +1,1 @@
+"""How a command imports, enters and runs the application that ``--app`` names."""

@@ -1,0 +1,1 @@
+"""The fields, format and level of the library's log records."""

@@ -1,0 +1,192 @@
+"""Timeouts for sends and store calls.
+
+``Watchdog`` is a background thread that detects overdue calls. ``with_limits`` uses it to apply
+``outbox.store-timeout`` to a store, and also passes on ``outbox.batch-bytes``.
+
+The watched call stays in its own thread, and starting or ending a watch wakes no other thread, so
+a call that returns in time costs a few microseconds.
+"""
+
+import contextlib
+import datetime as dt
+import functools
+import logging
+import threading
+import time
+from collections.abc import Callable
+from typing import TypeVar, cast
+
+import attrs
+
+from pragmatic_ddd.application.background.process import reset_in_child
+from pragmatic_ddd.application.metrics import record_metric
+from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
+from pragmatic_ddd.application.outbox.store_internals import INTERNALS
+from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
+from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
+
+StoreT = TypeVar("StoreT")
+
+_logger = logging.getLogger(__name__)
+
+_TICK_SECONDS = 0.1
+_IDLE_SECONDS = 2.0
+_MIN_DEFAULT_STORE_TIMEOUT = dt.timedelta(seconds=2)
+
+# Returns the seconds until it should be called again, or None. Must not block.
+OnOverdue = Callable[[], float | None]
+
+
+@attrs.define(eq=False)
+class Watch:
+    """Watches the block of a ``with`` statement; never calls back after the block has ended."""
+
+    watchdog: "Watchdog"
+    seconds: float
+    on_overdue: OnOverdue
+    due_at: float | None = None
+    lock: threading.Lock = attrs.field(factory=threading.Lock)
+
+    def __enter__(self) -> None:
+        now = time.monotonic()
+        self.due_at = now + self.seconds
+        try:
+            self.watchdog.add(self, now)
+        except BaseException:  # Ctrl-C while the thread starts
+            self.__exit__()
+            raise
+
+    def __exit__(self, *_: object) -> None:
+        self.watchdog.discard(self)
+        with self.lock:
+            self.due_at = None
+
+    def check(self, now: float) -> None:
+        """Call back if the block is overdue."""
+        with self.lock:
+            if self.due_at is None or now < self.due_at:
+                return
+            self.due_at = None
+            again_in = self.on_overdue()
+            if again_in is not None:
+                self.due_at = now + again_in
+
+
+@attrs.define(eq=False)
+class Watchdog:
+    """Calls back when a block of code is overdue. Thread-safe; its thread ends when idle."""
+
+    _watches: set[Watch] = attrs.field(init=False)
+    _is_running: bool = attrs.field(init=False)
+    _last_used: float = attrs.field(default=0.0, init=False)
+    # Reentrant: a signal handler may call the store.
+    _lock: threading.RLock = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._reset()
+        reset_in_child(self._reset)
+
+    def _reset(self) -> None:
+        self._watches, self._is_running, self._lock = set(), False, threading.RLock()
+
+    def watching(self, seconds: float, on_overdue: OnOverdue) -> Watch:
+        """Return a context manager that calls ``on_overdue`` if its block takes longer."""
+        return Watch(self, seconds, on_overdue)
+
+    def add(self, watch: Watch, now: float) -> None:
+        """Start checking a watch."""
+        self._last_used = now
+        self._watches.add(watch)
+        if not self._is_running:
+            self._start()
+
+    def discard(self, watch: Watch) -> None:
+        """Stop checking a watch."""
+        self._watches.discard(watch)
+
+    def _start(self) -> None:
+        # If no thread can be started, the call runs unwatched and the next one tries again.
+        with self._lock, contextlib.suppress(RuntimeError):
+            if not self._is_running:
+                threading.Thread(target=self._run, name="watchdog-outbox", daemon=True).start()
+                self._is_running = True
+
+    def _run(self) -> None:
+        while self._is_needed():
+            time.sleep(_TICK_SECONDS)
+            for watch in self._watches.copy():
+                try:
+                    watch.check(time.monotonic())
+                except BaseException:  # the thread's outermost frame
+                    _logger.exception("the outbox watchdog failed to handle an overdue call")
+
+    def _is_needed(self) -> bool:
+        with self._lock:
+            # Cleared first: a new watch is either seen below, or starts a thread.
+            self._is_running = False
+            if self._watches or time.monotonic() < self._last_used + _IDLE_SECONDS:
+                self._is_running = True
+            return self._is_running
+
+
+@functools.cache
+def watchdog() -> Watchdog:
+    """Return the watchdog of this process, which may run hundreds of relays."""
+    return Watchdog()
+
+
+def with_limits(
+    store: StoreT, config: OutboxRelayConfig, metrics: IEventMetrics, path: PublishPath
+) -> StoreT:
+    """Return a proxy that runs every method of the store as a ``StoreCall``."""
+    timeout = config.store_timeout or max(config.lease / 4, _MIN_DEFAULT_STORE_TIMEOUT)
+    return cast("StoreT", _LimitedStore(store, config, metrics, path, timeout))
+
+
+@attrs.frozen(eq=False)
+class _LimitedStore:
+    _store: object
+    _config: OutboxRelayConfig
+    _metrics: IEventMetrics
+    _path: PublishPath
+    _timeout: dt.timedelta
+    # Longer timeouts for methods that timed out, so that a slow statement eventually completes.
+    _extended: dict[str, dt.timedelta] = attrs.field(factory=dict)
+
+    def __getattr__(self, name: str) -> object:
+        member = getattr(self._store, name)
+        if name == INTERNALS:
+            return attrs.evolve(self, store=member)
+        return functools.partial(self._call, name, member) if callable(member) else member
+
+    def _call(
+        self, name: str, method: Callable[..., object], /, *args: object, **kwargs: object
+    ) -> object:
+        call = StoreCall(
+            timeout=self._extended.get(name, self._timeout), batch_bytes=self._config.batch_bytes
+        )
+        started = time.monotonic()
+        token = current_store_call.set(call)
+        try:
+            with watchdog().watching(
+                call.timeout.total_seconds(), lambda: self._on_timeout(name, call)
+            ):
+                result = method(*args, **kwargs)
+        finally:
+            current_store_call.reset(token)
+        if self._extended and time.monotonic() - started < self._timeout.total_seconds():
+            self._extended.pop(name, None)
+        return result
+
+    def _on_timeout(self, name: str, call: StoreCall) -> float:
+        self._extended[name] = max(self._timeout, min(call.timeout * 2, self._config.lease))
+        is_interrupted = call.interrupt is not None and call.interrupt()
+        _logger.warning(
+            "outbox %s: the database did not complete %s within %g s (outbox.store-timeout); %s",
+            self._path,
+            name,
+            call.timeout.total_seconds(),
+            "reconnecting" if is_interrupted else "the call cannot be interrupted, still waiting",
+        )
+        record_metric(self._metrics.relay_failed)
+        return call.timeout.total_seconds()
