@@ -22,7 +22,9 @@ def test_events_are_published_after_the_commit_with_their_position(shop: Shop) -
         work.add(order)
         work.commit()
 
-    places = [(one.aggregate_version, one.event_index) for one in shop.publisher.published]
+    places = [
+        (message.aggregate_version, message.event_index) for message in shop.publisher.published
+    ]
     assert places == [(1, 0), (1, 1)]
     assert shop.published == ["order.placed", "order.paid"]
     assert shop.stored("o1").line_count == 1

@@ -99,7 +99,9 @@ class Lane:
     def accept(self, claimed: Sequence[ClaimedMessage]) -> int:
         """Attach claims and return how many older messages were dropped as finished elsewhere."""
         held = len(self.waiting)
-        self._merge([StoredMessage(id=one.id, message=one.message, claim=one) for one in claimed])
+        self._merge(
+            [StoredMessage(id=claim.id, message=claim.message, claim=claim) for claim in claimed]
+        )
         self.mark_progress()
         return held - len(self.waiting)
 
@@ -111,7 +113,7 @@ class Lane:
     def forget(self, rows: frozenset[int]) -> int:
         """Drop messages that a relay has taken, and return how many there were."""
         held = len(self.waiting)
-        self.waiting = [one for one in self.waiting if one.id not in rows]
+        self.waiting = [stored for stored in self.waiting if stored.id not in rows]
         return held - len(self.waiting)
 
     def mark_progress(self) -> None:
@@ -133,10 +135,14 @@ class Lane:
         row is finished or has the same owner, so an unowned message ahead of an owned one no
         longer needs to be sent.
         """
-        by_id = {one.id: one for one in (*self.waiting, *arrivals)}
-        newest_owned = max((one.id for one in by_id.values() if one.claim is not None), default=0)
+        by_id = {stored.id: stored for stored in (*self.waiting, *arrivals)}
+        newest_owned = max(
+            (stored.id for stored in by_id.values() if stored.claim is not None), default=0
+        )
         self.waiting = [
-            one for row, one in sorted(by_id.items()) if one.claim is not None or row > newest_owned
+            stored
+            for row, stored in sorted(by_id.items())
+            if stored.claim is not None or row > newest_owned
         ]
 
 
@@ -268,7 +274,7 @@ class LaneTable:
     def schedule(self, lane: Lane) -> None:
         """Queue a lane for sending or claiming, or end it if empty. No thread may be using it."""
         lane.claim_ticket = None
-        self._resize(lane, sum(len(one.message.payload) for one in lane.waiting))
+        self._resize(lane, sum(len(stored.message.payload) for stored in lane.waiting))
         if not lane.waiting:
             self._end(lane)
         elif lane.is_owned:
@@ -319,7 +325,9 @@ class LaneTable:
 
     def drop_all(self) -> list[StoredMessage]:
         """Remove and return all waiting messages, without freeing their capacity."""
-        dropped = [one for lane in list(self._by_aggregate.values()) for one in self.drop(lane)]
+        dropped = [
+            stored for lane in list(self._by_aggregate.values()) for stored in self.drop(lane)
+        ]
         self._ready.clear()
         self._ready_in_bulks.clear()
         self._claims.clear()
@@ -327,8 +335,10 @@ class LaneTable:
 
     def leave_behind(self, stored: Sequence[StoredMessage]) -> None:
         """Remember which lanes block messages left to the relay."""
-        aggregates = (one.message.aggregate for one in stored)
-        self._left_behind.update(one for one in aggregates if one in self._by_aggregate)
+        aggregates = (message.message.aggregate for message in stored)
+        self._left_behind.update(
+            aggregate for aggregate in aggregates if aggregate in self._by_aggregate
+        )
 
     def take_unblocked(self) -> bool:
         """Return whether a lane has stopped blocking the relay since the last call."""

@@ -319,7 +319,7 @@ class EagerOutboxPublisher:
             self._start_threads()
             return
         self._queue.leave_behind(stored)
-        owned = [one.claim for one in stored if one.claim is not None]
+        owned = [message.claim for message in stored if message.claim is not None]
         if owned:
             # Owned rows are rejected only during shutdown or after their grace period, too late
             # for the coordinator. If this release fails, their claims expire with the grace period.
@@ -384,7 +384,7 @@ class EagerOutboxPublisher:
     def _replace_worker(self) -> bool:
         """Start a worker in place of one whose send is overdue; return whether it did."""
         with self._starting:
-            alive = [one for one in self._threads if one.is_alive()]
+            alive = [thread for thread in self._threads if thread.is_alive()]
             if self._queue.is_aborted or len(alive) > self.pool.workers + MAX_EXTRA_THREADS:
                 return False
             self._threads = alive
@@ -571,18 +571,18 @@ class Coordinator:
         return bool(self._finished or len(self._unwritten))
 
     def _record(self, finished: Sequence[FinishedLane]) -> None:
-        for one in finished:
-            self._unwritten.add(one.outcome)
+        for lane in finished:
+            self._unwritten.add(lane.outcome)
         self._finished += finished
         self._resolve_doubts()
         self._unwritten.write(self.store, self.metrics, PublishPath.EAGER)
         recorded, self._finished = self._finished, []
-        untried = sum(len(one.outcome.untried) for one in recorded)
+        untried = sum(len(lane.outcome.untried) for lane in recorded)
         if untried:
             self.leave_to_relay(untried)
         elif any(lane.outcome.failed for lane in recorded):
             self.wake_relay()
-        self._release([stored for one in recorded for stored in self.queue.advance(one)])
+        self._release([stored for lane in recorded for stored in self.queue.advance(lane)])
 
     def _resolve_doubts(self) -> None:
         """Count the messages that were stored and marked as sent, although their send failed.
@@ -610,12 +610,12 @@ class Coordinator:
         cannot_send = self.queue.is_closing or self.health.probe_in > _ZERO
         abandoned = [
             stored
-            for one in due
-            if cannot_send or one.is_expired
-            for stored in self.queue.abandon(one.lane)
+            for request in due
+            if cannot_send or request.is_expired
+            for stored in self.queue.abandon(request.lane)
         ]
         try:
-            self._claim_for([one for one in due if not (cannot_send or one.is_expired)])
+            self._claim_for([request for request in due if not (cannot_send or request.is_expired)])
         finally:
             self._release(abandoned)
 
@@ -658,7 +658,9 @@ class Coordinator:
         """Leave messages to the relay, releasing the owned ones in one statement."""
         if not abandoned:
             return
-        self._unwritten.untried += [one.claim for one in abandoned if one.claim is not None]
+        self._unwritten.untried += [
+            stored.claim for stored in abandoned if stored.claim is not None
+        ]
         try:
             self._unwritten.write(self.store, self.metrics, PublishPath.EAGER)
         finally:  # a failed release is retried with the next results

@@ -253,7 +253,7 @@ class RelayRounds:
             return False
         if self._last_batch_took > self.config.lease.total_seconds() * _MAX_LEASE_FRACTION:
             return False
-        return 2 * len({one.message.aggregate for one in claimed}) > size
+        return 2 * len({claim.message.aggregate for claim in claimed}) > size
 
     def _is_send_bound(self) -> bool:
         """Return whether sending is so much slower than claiming that one prefetch is enough."""
@@ -338,7 +338,7 @@ class RelayRounds:
     def _is_full(self, claimed: list[ClaimedMessage], size: int) -> bool:
         if len(claimed) >= size or claimed[0].taken_over:
             return True
-        return sum(len(one.message.payload) for one in claimed) >= self.config.batch_bytes
+        return sum(len(claim.message.payload) for claim in claimed) >= self.config.batch_bytes
 
 
 @attrs.define(eq=False)
@@ -514,9 +514,9 @@ class BatchPrefetcher:
         """Start claims until the number outstanding reaches the prefetch depth."""
         limit = min(1, self._depth) if one_only else self._depth
         while len(self._claims) < limit:
-            one = _Prefetch(self.start)
-            self._claims.append(one)  # append first, so that Ctrl-C cannot orphan the claim
-            if not one.begin(claim):
+            prefetch = _Prefetch(self.start)
+            self._claims.append(prefetch)  # append first, so that Ctrl-C cannot orphan the claim
+            if not prefetch.begin(claim):
                 self._claims.pop()  # no thread is available; the next round claims directly
                 return
 

@@ -102,10 +102,13 @@ class Heartbeat:
         return result
 
     def _add_batch(self, batch: Batch) -> None:
-        self._batches = [*(one for one in self._batches if one() is not None), weakref.ref(batch)]
+        self._batches = [
+            *(reference for reference in self._batches if reference() is not None),
+            weakref.ref(batch),
+        ]
 
     def _senders(self) -> list[Sender]:
-        batches = [batch for one in self._batches if (batch := one()) is not None]
+        batches = [batch for reference in self._batches if (batch := reference()) is not None]
         return [sender for batch in batches for sender in batch.senders if not sender.is_done]
 
     def _is_sending(self) -> bool:

@@ -50,8 +50,8 @@ _BYPASSED_BY_RUNS = frozenset({"publish_stored", "publish_many", "_send"})
 def lanes(claimed: Iterable[ClaimedMessage]) -> list[list[ClaimedMessage]]:
     """Group messages by aggregate, keeping their order within each, with or without a version."""
     by_aggregate: dict[tuple[str, str], list[ClaimedMessage]] = {}
-    for one in claimed:
-        by_aggregate.setdefault(one.message.aggregate, []).append(one)
+    for claim in claimed:
+        by_aggregate.setdefault(claim.message.aggregate, []).append(claim)
     return list(by_aggregate.values())
 
 
@@ -413,10 +413,12 @@ class PipelinedDelivery:
         if min(limit, len(lane)) == 1 or _must_go_alone(lane[0]) or self.classifier.health.is_away:
             return run
         now = self.monotonic()
-        for one in islice(lane, 1, limit):
-            if _must_go_alone(one) or not ends_in_lease(one, self._longest_call_seconds, now):
+        for successor in islice(lane, 1, limit):
+            if _must_go_alone(successor) or not ends_in_lease(
+                successor, self._longest_call_seconds, now
+            ):
                 break
-            run.append(one.message)
+            run.append(successor.message)
         return run
 
     def _publish(self, runs: Sequence[Sequence[OutboxMessage]]) -> Sequence[Sequence[object]]:
@@ -426,10 +428,13 @@ class PipelinedDelivery:
         try:
             if is_pipelined(publisher) and all(len(run) == 1 for run in runs):
                 method = "publish_many"
-                responses = [[one] for one in publisher.publish_many([run[0] for run in runs])]
+                responses = [
+                    [response] for response in publisher.publish_many([run[0] for run in runs])
+                ]
             else:
                 responses = [
-                    list(one) for one in cast("IRunPublisher", publisher).publish_runs(runs)
+                    list(run_responses)
+                    for run_responses in cast("IRunPublisher", publisher).publish_runs(runs)
                 ]
         except BaseException as error:  # including SystemExit
             if is_user_interrupt(error):

@@ -51,20 +51,20 @@ class BatchResults:
 
     def tried(self, lane: Sequence[ClaimedMessage]) -> int:
         """Return how many messages of a lane were confirmed or have failed."""
-        sent = {one.claimed.id for one in self.sent}
-        return sum(one.id in sent for one in lane) + self.has_failed(lane)
+        sent = {confirmation.claimed.id for confirmation in self.sent}
+        return sum(claim.id in sent for claim in lane) + self.has_failed(lane)
 
     def has_failed(self, lane: Sequence[ClaimedMessage]) -> bool:
         """Return whether a message of a lane has failed. A lane stops at its first failure."""
-        failed = {one.claimed.id for one in (*self.failed, *self.dead)}
-        return any(one.id in failed for one in lane)
+        failed = {failure.claimed.id for failure in (*self.failed, *self.dead)}
+        return any(claim.id in failed for claim in lane)
 
     def missing(self, claimed: Sequence[ClaimedMessage]) -> list[ClaimedMessage]:
         """Return the messages that have no result yet."""
-        known = {one.claimed.id for one in self.sent}
-        known.update(one.claimed.id for one in (*self.failed, *self.dead))
-        known.update(one.id for one in self.untried)
-        return [one for one in claimed if one.id not in known]
+        known = {confirmation.claimed.id for confirmation in self.sent}
+        known.update(failure.claimed.id for failure in (*self.failed, *self.dead))
+        known.update(claim.id for claim in self.untried)
+        return [claim for claim in claimed if claim.id not in known]
 
     @property
     def is_confirmed(self) -> bool:
@@ -116,8 +116,8 @@ class BatchResults:
             accepted = store.mark_failed(self.dead)
             dead, self.dead = self.dead, []
             self._report_lost(accepted, dead, metrics, path)
-            for one in dead:
-                self._report_dead_letter(one, metrics)
+            for failure in dead:
+                self._report_dead_letter(failure, metrics)
 
     def _recorded(self, accepted: int, store: IOutboxStore) -> list[Delivered]:
         """Return the confirmations that the store accepted, for the metrics.
@@ -126,7 +126,7 @@ class BatchResults:
         """
         if accepted in (0, len(self.sent)):
             return self.sent[:accepted]
-        return [one for one in self.sent if store.mark_sent([one])]
+        return [confirmation for confirmation in self.sent if store.mark_sent([confirmation])]
 
     def _report_lost(
         self,

@@ -181,7 +181,12 @@ class StandIn:
             self._renew_at.pop(claim.message.message_id, None)
 
     def _active(self) -> list[tuple[Batch, Sender]]:
-        return [(batch, one) for batch in self._batches for one in batch.senders if not one.is_done]
+        return [
+            (batch, sender)
+            for batch in self._batches
+            for sender in batch.senders
+            if not sender.is_done
+        ]
 
     def _is_waiting(self) -> bool:
         return any(batch.waiting for batch in self._batches)
@@ -200,7 +205,7 @@ class StandIn:
     def _record(self, *, release_rest: bool) -> None:
         results = BatchResults()
         for batch in list(self._batches):
-            is_done = not batch.waiting and all(one.is_done for one in batch.senders)
+            is_done = not batch.waiting and all(sender.is_done for sender in batch.senders)
             for sender in batch.senders:
                 self._collect(sender, results)
             if is_done and batch is not self.first:
@@ -276,7 +281,9 @@ class StandIn:
         now, active = time.monotonic(), self._active()
         if now < self._claim_at or self._is_stopped() or self._is_waiting():
             return False
-        if any(batch.claimed[0].taken_over and not self._is_overdue(one) for batch, one in active):
+        if any(
+            batch.claimed[0].taken_over and not self._is_overdue(sender) for batch, sender in active
+        ):
             return False  # a possible poison message: a crash must not affect other messages
         # Without a slow batch, the rest drains and the relay's thread resumes.
         is_slow = any(now - batch.started_at >= SLOW_BATCH_SECONDS for batch, _ in active)

@@ -19,7 +19,7 @@ def test_failed_rounds_are_logged_once_and_affect_only_readiness(caplog):
     with loop:
         states = [seen.get(timeout=DEADLINE.total_seconds()) for _ in range(5)]
 
-    assert [one.is_ready for one in states] == [False, True, False, False, True]
-    assert all(one.is_live and "secret" not in one.detail for one in states)
+    assert [state.is_ready for state in states] == [False, True, False, False, True]
+    assert all(state.is_live and "secret" not in state.detail for state in states)
     assert caplog.text.count("cannot confirm") == 1
     assert not loop.check_health().is_live

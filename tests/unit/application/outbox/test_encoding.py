@@ -66,7 +66,7 @@ def test_the_events_of_one_change_are_numbered() -> None:
 
     messages = encoding().encode_all(Order(id="o1"), events, version=4)
 
-    assert [(one.aggregate_version, one.event_index) for one in messages] == [
+    assert [(message.aggregate_version, message.event_index) for message in messages] == [
         (4, 0),
         (4, 1),
         (4, 2),

@@ -126,8 +126,8 @@ def test_after_any_faults_everything_is_sent_in_order_and_nothing_is_held(seed: 
     )
     health = BrokerHealth()
     relays = [
-        OutboxRelay(store=store, publisher=publisher, config=config, health=one)
-        for one in (health, BrokerHealth())
+        OutboxRelay(store=store, publisher=publisher, config=config, health=relay_health)
+        for relay_health in (health, BrokerHealth())
     ]
     eager = EagerOutboxPublisher(
         store=store,
@@ -145,7 +145,7 @@ def test_after_any_faults_everything_is_sent_in_order_and_nothing_is_held(seed: 
     faults.ended = True
 
     assert eager.wait_until_idle(seconds(60)), "a lane was lost"
-    everything = sorted(one for lane in writers.written.values() for one in lane)
+    everything = sorted(message_id for lane in writers.written.values() for message_id in lane)
     eventually(lambda: store.backlog().pending + store.backlog().processing == 0, seconds=60)
     eventually(eager.shutdown)
     for relay in relays:
@@ -159,7 +159,7 @@ def test_after_any_faults_everything_is_sent_in_order_and_nothing_is_held(seed: 
     ) == (0, 0, {}, [])
     assert queue._capacity._reserved_count == 0
     assert len(everything) > 200, "the run must have enough events"
-    assert all(_status(store, one) is OutboxStatus.SENT for one in everything)
+    assert all(_status(store, message_id) is OutboxStatus.SENT for message_id in everything)
     _assert_in_order(publisher.delivered_ids(), writers.written)
 
 
@@ -172,4 +172,6 @@ def _assert_in_order(delivered: list[str], written: dict[str, list[str]]) -> Non
     """The first delivery of each message comes in the order of the commits."""
     firsts = list(dict.fromkeys(delivered))
     for aggregate, lane in written.items():
-        assert [one for one in firsts if one.startswith(f"{aggregate}/")] == lane
+        assert [
+            message_id for message_id in firsts if message_id.startswith(f"{aggregate}/")
+        ] == lane

@@ -10,7 +10,7 @@ def a_lane(*, give_up_at: float = 30.0) -> Lane:
 
 
 def rows(lane: Lane) -> list[int]:
-    return [one.id for one in lane.waiting]
+    return [stored.id for stored in lane.waiting]
 
 
 def test_messages_are_queued_in_row_order_regardless_of_announcement_order() -> None:
@@ -64,8 +64,8 @@ def test_a_message_that_is_announced_twice_is_held_once() -> None:
 
 def test_owned_messages_at_the_head_are_taken_together() -> None:
     lane = a_lane()
-    for one in (owned(1), owned(2), unowned(3), unowned(4)):
-        lane.add(one, 30.0)
+    for stored in (owned(1), owned(2), unowned(3), unowned(4)):
+        lane.add(stored, 30.0)
 
     assert [claim.id for claim in lane.take_owned()] == [1, 2]
     assert lane.sending == 2

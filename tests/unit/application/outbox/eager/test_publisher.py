@@ -191,7 +191,7 @@ def test_the_order_of_an_aggregate_is_kept_by_many_workers(
     delivered = publisher.delivered_ids()
     assert len(delivered) == 400
     for aggregate in range(10):
-        lane = [one for one in delivered if one.startswith(f"{aggregate}-")]
+        lane = [message_id for message_id in delivered if message_id.startswith(f"{aggregate}-")]
         assert lane == sorted(lane)
 
 
@@ -255,7 +255,9 @@ def test_a_failure_drops_the_rest_of_the_lane_and_wakes_the_relay(
 
     assert is_idle(eager)
     assert sorted(publisher.delivered_ids()) == ["m1", "of another"]
-    assert [one.message_id for one in publisher.tried].count("m2") == 1, "the relay tries it again"
+    assert [message.message_id for message in publisher.tried].count("m2") == 1, (
+        "the relay tries it again"
+    )
     eventually(woken.is_set)
     eventually(lambda: metrics.count("left_to_relay") == 2)
     assert ("release", 1) in store.calls, "the owned row is released immediately"
@@ -286,7 +288,7 @@ def test_a_message_left_by_a_full_queue_is_relayed_once_its_predecessor_is_sent(
 
     eventually(lambda: woken[-1] == OutboxStatus.SENT)
     assert [
-        one.message.message_id for one in store.claim_pending(batch_size=9, lease=DEADLINE)
+        claim.message.message_id for claim in store.claim_pending(batch_size=9, lease=DEADLINE)
     ] == [
         "m2",
         "of another",
@@ -352,7 +354,9 @@ def test_a_full_queue_reserves_nothing_and_leaves_new_messages_to_the_relay(
         assert left.claim is None
         assert woken.is_set()
         assert metrics.count("left_to_relay") == 1
-        assert [one.message.message_id for one in store.claim_pending(batch_size=9, lease=DEADLINE)]
+        assert [
+            claim.message.message_id for claim in store.claim_pending(batch_size=9, lease=DEADLINE)
+        ]
         gate.set()
         assert is_idle(eager)
     assert eager.reserve(2) is not None
@@ -597,7 +601,7 @@ def test_in_an_outage_nothing_is_reserved_and_queued_messages_are_released(
     gate.set()
 
     assert is_idle(eager)
-    assert [one.message_id for one in publisher.tried] == ["m0", "m1"]
+    assert [message.message_id for message in publisher.tried] == ["m0", "m1"]
     assert eager.reserve(1) is None
     assert woken.is_set()
     push(eager, a_message("m10", of="10"))

@@ -47,7 +47,7 @@ def run(queue: EagerQueue) -> tuple[Lane, list[ClaimedMessage]]:
 
 def all_sent(claims: list[ClaimedMessage]) -> BatchResults:
     outcome = BatchResults()
-    outcome.sent += [Delivered(claimed=one, receipt="") for one in claims]
+    outcome.sent += [Delivered(claimed=claim, receipt="") for claim in claims]
     return outcome
 
 
@@ -61,11 +61,11 @@ def first_failed(claims: list[ClaimedMessage]) -> BatchResults:
 def settle(queue: EagerQueue) -> list[StoredMessage]:
     finished = queue.take_finished()
     assert finished is not None
-    return [one for done in finished for one in queue.advance(done)]
+    return [stored for done in finished for stored in queue.advance(done)]
 
 
 def ids(messages: list[ClaimedMessage] | list[StoredMessage]) -> list[int]:
-    return [one.id for one in messages]
+    return [message.id for message in messages]
 
 
 def held(queue: EagerQueue) -> int:
@@ -145,7 +145,7 @@ def test_settling_a_predecessor_resets_the_claim_backoff_of_its_successor(
     queue.finish(lane, all_sent(claims))
     settle(queue)
 
-    assert [one.ids for one in queue.due_claims(100)] == [[2]]
+    assert [request.ids for request in queue.due_claims(100)] == [[2]]
 
 
 def test_after_a_failure_the_rest_of_the_lane_is_abandoned(queue: EagerQueue) -> None:
@@ -220,7 +220,7 @@ def test_the_ids_to_claim_are_a_snapshot(queue: EagerQueue) -> None:
     assert ids(claims) == [1]
     queue.finish(lane, all_sent(claims))
     settle(queue)
-    assert [one.ids for one in queue.due_claims(100)] == [[2]]
+    assert [request.ids for request in queue.due_claims(100)] == [[2]]
 
 
 def test_a_lane_being_claimed_is_neither_ready_nor_due(queue: EagerQueue) -> None:
@@ -422,7 +422,7 @@ def test_an_unowned_message_wakes_the_waiting_coordinator(
 
     thread.join(DEADLINE.total_seconds())
     assert answers == [[]], "it was waiting without a timeout, so only the put can have woken it"
-    assert [one.ids for one in queue.due_claims(100)] == [[1]]
+    assert [request.ids for request in queue.due_claims(100)] == [[1]]
 
 
 def test_the_queue_is_idle_only_when_it_is_empty(queue: EagerQueue) -> None:

@@ -165,7 +165,7 @@ def test_an_outage_releases_prefetched_batches(
     held.may_end.set()
 
     eventually(lambda: store.unclaimed([2, 3, 4, 5, 6]) == {2, 3, 4, 5, 6})
-    assert [one.message_id for one in publisher.tried] == ["m1"]
+    assert [message.message_id for message in publisher.tried] == ["m1"]
 
 
 def test_an_outage_detected_by_the_eager_path_releases_prefetched_batches(
@@ -401,7 +401,12 @@ def test_a_failed_prefetch_releases_the_other_batches_and_keeps_the_depth(
         done = pool.submit(relay._rounds.next)
         assert held.has_begun.wait(DEADLINE.total_seconds())
         eventually(
-            lambda: not any(one._task and one._task.is_alive() for one in prefetches_of(relay))
+            lambda: (
+                not any(
+                    prefetch._task and prefetch._task.is_alive()
+                    for prefetch in prefetches_of(relay)
+                )
+            )
         )
         held.may_end.set()
         assert done.result().sent == 2
@@ -521,7 +526,7 @@ def test_threads_are_reused_between_batches_and_end_at_shutdown(
     relay.shutdown()
 
     assert len(publisher.threads) <= 1 + 1 + 2 + 1, "its own; one sends, two claim, one writes"
-    eventually(lambda: not any(one.is_alive() for one in publisher.threads))
+    eventually(lambda: not any(thread.is_alive() for thread in publisher.threads))
 
 
 def test_a_single_round_leaves_no_thread(store: ConcurrentStore) -> None:

@@ -49,17 +49,17 @@ def begun(ahead: BatchPrefetcher, *, one_only: bool = False) -> int:
         return []
 
     ahead.begin(claim, one_only=one_only)
-    for one in ahead._claims:
-        one.take()
+    for prefetch in ahead._claims:
+        prefetch.take()
     ahead._claims.clear()
     return len(calls)
 
 
 def waited_for(ahead: BatchPrefetcher) -> None:
     """Wait until each claim is over, so that the next one begins after it."""
-    for one in ahead._claims:
-        if one._task is not None:
-            one._task.join()
+    for prefetch in ahead._claims:
+        if prefetch._task is not None:
+            prefetch._task.join()
 
 
 def test_batches_are_returned_in_the_order_they_were_started() -> None:

@@ -771,7 +771,7 @@ def test_many_relays_send_each_message_once_and_in_order(
     delivered = publisher.delivered_ids()
     assert sorted(delivered) == [f"{number:03}" for number in range(300)]
     for aggregate in range(7):
-        lane = [one for one in delivered if int(one) % 7 == aggregate]
+        lane = [message_id for message_id in delivered if int(message_id) % 7 == aggregate]
         assert lane == sorted(lane)
 
 

@@ -68,11 +68,11 @@ def never() -> bool:
 
 
 def rows(claims: list[ClaimedMessage]) -> list[int]:
-    return [one.id for one in claims]
+    return [claim.id for claim in claims]
 
 
 def sent(outcome: BatchResults) -> list[int]:
-    return [one.claimed.id for one in outcome.sent]
+    return [confirmation.claimed.id for confirmation in outcome.sent]
 
 
 def test_messages_are_grouped_by_aggregate_in_their_order() -> None:
@@ -100,7 +100,7 @@ def test_the_first_failure_stops_the_lane_and_the_rest_is_untried(
     outcome = delivery.deliver([a_claim(row) for row in (1, 2, 3, 4)], stopped=never)
 
     assert sent(outcome) == [1]
-    assert [one.claimed.id for one in outcome.failed] == [2]
+    assert [failure.claimed.id for failure in outcome.failed] == [2]
     assert rows(outcome.untried) == [3, 4]
     assert [message.message_id for message in publisher.tried] == ["m1", "m2"]
 
@@ -179,7 +179,7 @@ def test_a_final_error_is_dead_lettered_immediately(
 
     outcome = delivery.deliver([a_claim(1), a_claim(2)], stopped=never)
 
-    assert [one.claimed.id for one in outcome.dead] == [1]
+    assert [failure.claimed.id for failure in outcome.dead] == [1]
     assert outcome.dead[0].counted
     assert rows(outcome.untried) == [2]
 
@@ -249,7 +249,7 @@ def test_code_that_breaks_the_contract_fails_its_own_message_only(
 
     outcome = deliver_all(delivery, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
 
-    assert [one.claimed.id for one in outcome.failed] == [1]
+    assert [failure.claimed.id for failure in outcome.failed] == [1]
     assert sent(outcome) == [2]
     (record,) = caplog.records
     assert record.levelno == logging.ERROR
@@ -390,7 +390,7 @@ def test_an_error_in_classifying_a_failure_loses_no_message(
     )
 
     assert sent(outcome) == [1, 3]
-    assert [one.claimed.id for one in outcome.failed] == [2], "not sent again and again"
+    assert [failure.claimed.id for failure in outcome.failed] == [2], "not sent again and again"
 
 
 def test_sending_continues_with_fewer_threads_if_no_more_can_be_started(
@@ -459,7 +459,7 @@ def test_an_interrupt_raised_in_a_thread_does_not_end_it(
     thread.start()
     thread.join(DEADLINE.total_seconds())
 
-    assert [one.claimed.id for outcome in outcomes for one in outcome.failed] == [1]
+    assert [failure.claimed.id for outcome in outcomes for failure in outcome.failed] == [1]
 
 
 def test_ctrl_c_between_two_aggregates_loses_no_message(

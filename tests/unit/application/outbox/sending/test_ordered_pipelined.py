@@ -49,7 +49,9 @@ class PipelinedPublisher(IPipelinedEventPublisher):
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
         ids = [message.message_id for message in messages]
         self.waves.append(ids)
-        answers = [self.answers.get(one, Receipt(f"receipt of {one}")) for one in ids]
+        answers = [
+            self.answers.get(message_id, Receipt(f"receipt of {message_id}")) for message_id in ids
+        ]
         for answer in answers:
             if isinstance(answer, KeyboardInterrupt):
                 raise answer
@@ -85,10 +87,10 @@ def two_aggregates() -> list[ClaimedMessage]:
 def rows(outcome: BatchResults) -> tuple[list[int], list[int], list[int], list[int]]:
     """Return the rows sent, failed, dead and untried."""
     return (
-        sorted(one.claimed.id for one in outcome.sent),
-        sorted(one.claimed.id for one in outcome.failed),
-        sorted(one.claimed.id for one in outcome.dead),
-        sorted(one.id for one in outcome.untried),
+        sorted(confirmation.claimed.id for confirmation in outcome.sent),
+        sorted(failure.claimed.id for failure in outcome.failed),
+        sorted(failure.claimed.id for failure in outcome.dead),
+        sorted(claim.id for claim in outcome.untried),
     )
 
 
@@ -168,7 +170,7 @@ def test_a_call_that_raises_confirms_nothing_and_uses_no_attempt(
     outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([], [1, 4], [], [2, 3, 5])
-    assert not any(one.counted for one in outcome.failed)
+    assert not any(failure.counted for failure in outcome.failed)
 
 
 def test_ctrl_c_keeps_confirmed_messages_and_releases_the_rest(
@@ -193,7 +195,7 @@ def test_no_further_batch_is_sent_after_a_stop(
 def test_a_message_whose_lease_could_expire_is_released(
     delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
-    late = [attrs.evolve(one, deadline=103.0) for one in two_aggregates()[:3]]
+    late = [attrs.evolve(claim, deadline=103.0) for claim in two_aggregates()[:3]]
 
     outcome = deliver_all(delivery, [*late, *two_aggregates()[3:]], stopped=never)
 

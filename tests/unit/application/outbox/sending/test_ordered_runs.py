@@ -49,7 +49,7 @@ class Runs:
         return Receipt(message.message_id)
 
     def publish_runs(self, runs):
-        self.calls.append([" ".join(one.message_id for one in run) for run in runs])
+        self.calls.append([" ".join(message.message_id for message in run) for run in runs])
         return [list(self._results(run)) for run in runs]
 
     def _results(self, run):
@@ -66,8 +66,8 @@ class PipelinedRuns(Runs):
     publish_runs = Runs.publish_runs
 
     def publish_many(self, messages):
-        self.calls.append(tuple(one.message_id for one in messages))
-        return [Receipt(one.message_id) for one in messages]
+        self.calls.append(tuple(message.message_id for message in messages))
+        return [Receipt(message.message_id) for message in messages]
 
 
 @pytest.fixture(params=[Runs, PipelinedRuns])
@@ -88,14 +88,16 @@ def deliver(publisher, claimed, *, health=None, stopped=never):
 
 
 def changed(row, **changes):
-    return [attrs.evolve(one, **changes) if one.id == row else one for one in two_aggregates()]
+    return [
+        attrs.evolve(claim, **changes) if claim.id == row else claim for claim in two_aggregates()
+    ]
 
 
 def test_one_call_has_all_messages_and_each_keeps_its_receipt(publisher):
     outcome = deliver(publisher, two_aggregates())
 
     assert publisher.calls == [["m1 m2 m3", "m4 m5"]]
-    assert {one.claimed.id: one.receipt for one in outcome.sent} == {
+    assert {confirmation.claimed.id: confirmation.receipt for confirmation in outcome.sent} == {
         row: f"m{row}" for row in range(1, 6)
     }
     assert outcome.is_confirmed
@@ -184,7 +186,7 @@ def test_a_call_that_fails_as_a_whole_confirms_nothing_and_uses_no_attempt(publi
     outcome = deliver(publisher, two_aggregates())
 
     assert rows(outcome) == ([], [1, 4], [], [2, 3, 5])
-    assert not any(one.counted for one in outcome.failed)
+    assert not any(failure.counted for failure in outcome.failed)
 
 
 def test_a_receipt_after_a_failure_confirms_nothing(publisher):
@@ -205,7 +207,7 @@ def test_ctrl_c_keeps_the_confirmed_prefixes(publisher):
 def test_a_message_that_breaks_its_whole_run_is_the_only_one_to_use_attempts():
     class Breaks(Runs):
         def publish_runs(self, runs):
-            if any(one.message_id == "m2" for one in runs[0]):
+            if any(message.message_id == "m2" for message in runs[0]):
                 return [[EventUnconfirmedError(runs[0][0].message_id, "topic", "disconnected")]]
             return super().publish_runs(runs)
 

@@ -94,7 +94,7 @@ def test_results_that_came_too_late_are_counted_and_logged(
     late, in_time = claimed(store, 2)
     store.release([late])
     results = BatchResults()
-    results.sent += [Delivered(claimed=one, receipt="") for one in (late, in_time)]
+    results.sent += [Delivered(claimed=claim, receipt="") for claim in (late, in_time)]
 
     results.write(store, metrics, PublishPath.EAGER)
 
@@ -113,7 +113,7 @@ def test_only_rows_marked_as_sent_are_counted_as_published(
     claims = store.claim_pending(batch_size=3, lease=seconds(60))
     store.release(claims[:1])
     results = BatchResults()
-    results.sent += [Delivered(claimed=one, receipt="") for one in claims]
+    results.sent += [Delivered(claimed=claim, receipt="") for claim in claims]
     asked: list[str] = []
 
     def fails_at_the_third(name: str) -> None:
@@ -171,4 +171,6 @@ def test_add_merges_results(store: WatchedStore) -> None:
     total.add(one_of_each(store))
 
     assert len(total) == 4
-    assert [len(one) for one in (total.sent, total.untried, total.failed, total.dead)] == [1] * 4
+    assert [
+        len(messages) for messages in (total.sent, total.untried, total.failed, total.dead)
+    ] == [1] * 4

@@ -39,7 +39,7 @@ _SHORT = seconds(0.05)
 
 class Pipelined(ScriptedPublisher):
     def publish_many(self, messages):
-        return [self.publish_stored(one) for one in messages]
+        return [self.publish_stored(message) for message in messages]
 
 
 @pytest.fixture
@@ -134,7 +134,7 @@ def test_a_send_that_outlasts_its_lease_is_not_repeated_by_the_same_relay(gate):
         gate.set()
         wait_until_sent(store, "a.1", "a.2")
 
-    assert [one.message_id for one in publisher.tried] == ["a.1", "a.2"]
+    assert [message.message_id for message in publisher.tried] == ["a.1", "a.2"]
     assert relay.metrics.count("lease_lost") == 0
 
 
@@ -275,7 +275,7 @@ def test_the_eager_publisher_replaces_a_blocked_worker(store, gate, caplog):
         eventually(lambda: "message a.2" in caplog.text)
         gate.set()
         assert eager.wait_until_idle(DEADLINE)
-        eventually(lambda: sum(one.is_alive() for one in eager._threads) == 2)
+        eventually(lambda: sum(thread.is_alive() for thread in eager._threads) == 2)
 
     assert eager.metrics.count("published") == 3
     assert caplog.text.count("outbox eager: message a.2") == 1
