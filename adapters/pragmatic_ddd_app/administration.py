@@ -46,7 +46,7 @@ class Administration:
     subscriptions: Subscriptions
 
     def tables(self) -> list[sa.Table]:
-        defined = [one for one in self.wiring.metadata.tables.values() if DDL in one.info]
+        defined = [table for table in self.wiring.metadata.tables.values() if DDL in table.info]
         return list(dict.fromkeys([self.wiring.store.table, *defined]))
 
     def dead_letters(self) -> ConsumerDeadLetters | None:

@@ -83,7 +83,9 @@ class ConsumerDeadLetters:
         """Return the first dead letter with this ``id`` or ``message_id``, if there is one."""
         check_type("letter_id", letter_id, str)
         with contextlib.closing(self.read()) as letters:
-            return next((one for one in letters if letter_id in (one.id, one.message_id)), None)
+            return next(
+                (letter for letter in letters if letter_id in (letter.id, letter.message_id)), None
+            )
 
     def redrive(
         self,

@@ -111,10 +111,10 @@ def call_inside(
 ) -> None:
     """Call ``handle`` inside synchronous middleware. The first is the outermost."""
     with _failure_kept() as record, contextlib.ExitStack() as stack:
-        for one in middleware:
-            manager = one(context)
+        for layer in middleware:
+            manager = layer(context)
             if not isinstance(manager, AbstractContextManager):
-                raise TypeError(f"{_EXPECTED}, but {_name_of(one)} returned {safe_repr(manager)}")
+                raise TypeError(f"{_EXPECTED}, but {_name_of(layer)} returned {safe_repr(manager)}")
             stack.enter_context(manager)
         with record():
             handle()
@@ -128,8 +128,8 @@ async def await_inside(
     """Await ``handle`` inside middleware of both kinds."""
     with _failure_kept() as record:
         async with contextlib.AsyncExitStack() as stack:
-            for one in middleware:
-                manager = one(context)
+            for layer in middleware:
+                manager = layer(context)
                 if isinstance(manager, AbstractAsyncContextManager):
                     await stack.enter_async_context(manager)
                 else:

@@ -351,8 +351,8 @@ class Router(DeclaresSubscribers):
         self._middleware = checked_middleware(middleware)
         self._subscriptions: list[Declaration] = []
         self._applications: WeakSet[DeclaresSubscribers] = WeakSet()
-        for one in declarations_of(sagas):
-            self._declare(one)
+        for declaration in declarations_of(sagas):
+            self._declare(declaration)
 
     @property
     def is_running(self) -> bool:

@@ -74,7 +74,9 @@ class Binlog:
         return condition  # the snapshot's read lock waits for commits
 
     def state(self) -> LogState:
-        variables, status = self.store.cdc.read(lambda it: (_variables(it), self._status(it)))
+        variables, status = self.store.cdc.read(
+            lambda connection: (_variables(connection), self._status(connection))
+        )
         problems = [*_setting_problems(variables)]
         if status is None:
             return LogState(identity=(), end=0, problems=tuple(problems))
@@ -96,7 +98,9 @@ class Binlog:
         return _position(file, offset["pos"])
 
     def is_purged(self, position: int) -> bool:
-        files = self.store.cdc.read(lambda it: execute(it, "SHOW BINARY LOGS").scalars().all())
+        files = self.store.cdc.read(
+            lambda connection: execute(connection, "SHOW BINARY LOGS").scalars().all()
+        )
         return position < _position(files[0], 0)
 
     def advance(self, row_id: int) -> None:

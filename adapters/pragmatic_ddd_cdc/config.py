@@ -135,7 +135,7 @@ class CdcConfig:
     def __attrs_post_init__(self) -> None:
         # Not in a validator, whose message ``bind`` would hide.
         urls = [] if self.connect_url is None else self.connect_url.split(",")
-        if not all(_is_url(one.strip()) for one in urls):
+        if not all(_is_url(url.strip()) for url in urls):
             raise ValueError("connect_url must be http(s)://host:port, without credentials")
         if self.connect_username is None and self.connect_password is not None:
             raise ValueError("connect_password needs connect_username")

@@ -73,18 +73,20 @@ class Confirmations:
         self._waiting.clear()
 
     def _new_ids(self) -> Iterator[int]:
-        if sum(len(one.ids) for one in self._waiting) >= _MAX_WAITING:
+        if sum(len(group.ids) for group in self._waiting) >= _MAX_WAITING:
             return
         if self._waiting:
             # Ids commit out of order. A late one is found once no smaller id is remembered.
-            yield from self._ids_between(0, min(one.ids[0] for one in self._waiting))
-        yield from self._ids_between(max((one.ids[-1] for one in self._waiting), default=0), None)
+            yield from self._ids_between(0, min(group.ids[0] for group in self._waiting))
+        yield from self._ids_between(
+            max((group.ids[-1] for group in self._waiting), default=0), None
+        )
 
     def _ids_between(self, after_id: int, before_id: int | None) -> Iterator[int]:
         size = _PAGE_SIZE if before_id is None else _PAGE_SIZE // 20
         for _ in range(_MAX_ROUND_SIZE // _PAGE_SIZE):
             page = self.rows.waiting_ids(after_id=after_id, limit=size)
-            found = page if before_id is None else [one for one in page if one < before_id]
+            found = page if before_id is None else [row_id for row_id in page if row_id < before_id]
             yield from found
             if len(found) < size:
                 return

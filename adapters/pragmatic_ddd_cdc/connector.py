@@ -367,7 +367,7 @@ class CdcConnector:
             problems.append(warning(problem, "wait; if it stays so, read the worker's log"))
         findings = [*status.problems, *map(_finding, problems)]
         if self.store.mode is OutboxMode.RELAY:  # no event depends on the connector
-            return [attrs.evolve(one, severity=Severity.WARNING) for one in findings]
+            return [attrs.evolve(finding, severity=Severity.WARNING) for finding in findings]
         return findings
 
     def _start_rounds(self) -> None:
@@ -522,7 +522,7 @@ class CdcConnector:
     def _report_routes(self, drift: Drift | None) -> None:
         """Log, once, the event types that the connector sends to the wrong topic."""
         misrouted = []
-        if drift is not None and any(one.startswith("transforms") for one in drift.names):
+        if drift is not None and any(name.startswith("transforms") for name in drift.names):
             for name, topic in self._routes.items():
                 if routed_topic(drift.actual, name) not in (topic, None):  # None stops the task
                     misrouted.append(name)
@@ -535,14 +535,14 @@ class CdcConnector:
 
     def _check_skip_risks(self, properties: Mapping[str, str]) -> None:
         if not self._has_checked_risks:
-            for one in self._skip_risks(properties):
-                _misuse.always("cdc-may-skip-events").warn("%s: %s", one.problem, one.fix)
+            for risk in self._skip_risks(properties):
+                _misuse.always("cdc-may-skip-events").warn("%s: %s", risk.problem, risk.fix)
             self._has_checked_risks = True
 
     def _skip_risks(self, properties: Mapping[str, str]) -> Iterator[Problem]:
         version = self._api.plugin_version(self._properties["connector.class"])
         if version is not None and version < _MIN_DEBEZIUM:
-            found, needed = (".".join(map(str, one)) for one in (version, _MIN_DEBEZIUM))
+            found, needed = (".".join(map(str, numbers)) for numbers in (version, _MIN_DEBEZIUM))
             yield warning(
                 f"Debezium {found} can skip events",
                 f"install {needed} or newer on every Connect worker",
@@ -577,8 +577,8 @@ class CdcConnector:
 
     def _single_replicas(self) -> Iterator[Problem]:
         _, cluster = connect_cluster(self.kafka, self.oauth_callback)
-        for one in check_replicas(self.kafka, cluster, self._own_topics):
-            yield warning(one.problem, one.fix)
+        for finding in check_replicas(self.kafka, cluster, self._own_topics):
+            yield warning(finding.problem, finding.fix)
 
     def _oversized_rows(self) -> Iterator[Problem]:
         if ids := self.store.cdc.oversized_ids():

@@ -66,7 +66,9 @@ def history_topic(name: str) -> str:
 def check_extra_properties(settings: CdcConfig) -> None:
     """Raise ``ConfigurationError`` if ``cdc.properties`` would weaken a guarantee."""
     names = settings.extra_properties
-    if reserved := [one for one in names if one.startswith(_RESERVED_PREFIXES) or one == "name"]:
+    if reserved := [
+        name for name in names if name.startswith(_RESERVED_PREFIXES) or name == "name"
+    ]:
         problem = f"cdc.properties must not set {', '.join(reserved)}: delivery depends on it"
         raise ConfigurationError([problem])
 
@@ -142,7 +144,7 @@ class Drift:
     def names(self) -> list[str]:
         """The properties that differ. Their values may be secret."""
         names = self.expected.keys() | self.actual.keys()
-        return sorted(one for one in names if self.expected.get(one) != self.actual.get(one))
+        return sorted(name for name in names if self.expected.get(name) != self.actual.get(name))
 
     @property
     def route_differences(self) -> list[str]:
@@ -159,18 +161,18 @@ class Drift:
         """Describes the routes and the properties that differ, without secrets."""
         names = self.names
         if routes := self.route_differences:
-            names = [one for one in names if one.partition(".topic_")[0] != "transforms"]
+            names = [name for name in names if name.partition(".topic_")[0] != "transforms"]
         return routes + [
-            _difference(one, self.actual.get(one), self.expected.get(one))
-            if one in ("database.user", *_ADDRESS)
-            else one
-            for one in names
+            _difference(name, self.actual.get(name), self.expected.get(name))
+            if name in ("database.user", *_ADDRESS)
+            else name
+            for name in names
         ]
 
     @property
     def of_source(self) -> list[str]:
         """The differences that suggest that the connector belongs to another outbox."""
-        return [one for one in self.names if one in (*_ADDRESS, *_TABLE)]
+        return [name for name in self.names if name in (*_ADDRESS, *_TABLE)]
 
     @property
     def unsafe(self) -> list[str]:
@@ -178,11 +180,11 @@ class Drift:
         # A slot identifies its server, but a position in a binary log does not.
         prefixes = (*_ESSENTIAL_PREFIXES, *(() if "slot.name" in self.expected else _ADDRESS))
         return [
-            one
-            for one in self.names
-            if one.startswith(prefixes)
-            or (_is_transform_type(one) and one in self.actual and self.actual[one] not in TYPES)
-            or (one == "transforms" and "event" not in self.actual.get(one, "").split(","))
+            name
+            for name in self.names
+            if name.startswith(prefixes)
+            or (_is_transform_type(name) and name in self.actual and self.actual[name] not in TYPES)
+            or (name == "transforms" and "event" not in self.actual.get(name, "").split(","))
         ]
 
 

@@ -131,8 +131,12 @@ class ReadBack:
             self._behind_since = None
             return 0
         # A position after the end belongs to a topic that was deleted and created again.
-        known = {one: at for one, at in self._positions.items() if at <= ends.get(one, -1)}
-        new = {one: end for one, end in ends.items() if one not in known}
+        known = {
+            partition: at
+            for partition, at in self._positions.items()
+            if at <= ends.get(partition, -1)
+        }
+        new = {partition: end for partition, end in ends.items() if partition not in known}
         self._positions = known | self.reader.offsets_at(oldest[0].created_at - _USUAL_SKEW, new)
         count, is_complete = self._read_to(ends)
         if not is_complete:
@@ -143,17 +147,19 @@ class ReadBack:
             self._resend_suspects(ends)
             return count
         rows = self.rows.waiting(passed())
-        types = {one.event_type for one in rows}
-        unreadable = {one for one in types if routed_topic(routes.actual, one) in self._denied}
+        types = {row.event_type for row in rows}
+        unreadable = {kind for kind in types if routed_topic(routes.actual, kind) in self._denied}
         # The connector ignores updates, so it has not skipped a requeued row, which this inserts.
-        trusted = {one.id for one in rows if one.is_requeued or one.event_type in unreadable}
+        trusted = {row.id for row in rows if row.is_requeued or row.event_type in unreadable}
         count += self.rows.confirm(sorted(trusted))
-        self._suspect([one for one in rows if one.id not in trusted], ends)
+        self._suspect([row for row in rows if row.id not in trusted], ends)
         return count
 
     def _read_to(self, ends: Offsets) -> tuple[int, bool]:
         """Return the number of confirmed rows, and whether every end was reached."""
-        behind = {one: at for one, at in self._positions.items() if at < ends[one]}
+        behind = {
+            partition: at for partition, at in self._positions.items() if at < ends[partition]
+        }
         if not behind:
             return 0, True
         count, is_complete = 0, False
@@ -165,19 +171,19 @@ class ReadBack:
         return count, is_complete
 
     def _suspect(self, passed: Sequence[WaitingRow], ends: Offsets) -> None:
-        self._report_expired([one for one in passed if one.id in self._expired])
-        suspects = [one for one in passed if one.id not in self._expired]
+        self._report_expired([row for row in passed if row.id in self._expired])
+        suspects = [row for row in passed if row.id not in self._expired]
         if not suspects:
             return
         # If no copy ever arrives, as with Connect on another cluster, resending would never end.
         if self._resent and len(self.rows.confirmable_ids(self._resent)) == len(self._resent):
             self._report_doubt(
-                [one for one in suspects if one.message_id in self._resent],
+                [row for row in suspects if row.message_id in self._resent],
                 "they were stored again, and the connector has skipped them again",
                 "check that Connect writes to this Kafka cluster, and ",
             )
             return
-        since = min(one.created_at for one in suspects) - _MAX_SKEW
+        since = min(row.created_at for row in suspects) - _MAX_SKEW
         _logger.warning(
             "connector %s has passed %d events that were not seen on Kafka: reading again from %s",
             *(self.reader.name, len(suspects), since.isoformat(timespec="seconds")),
@@ -188,12 +194,16 @@ class ReadBack:
 
     def _resend_suspects(self, ends: Offsets) -> None:
         suspects, self._suspects = set(self._suspects), ()
-        missing = [one for one in self.rows.waiting([it.id for it in suspects]) if one in suspects]
-        old = [one for one in missing if one.age > _MIN_RETENTION]
-        if old and self._has_deleted_since(min(one.created_at for one in old), ends):
-            self._expired.update(one.id for one in old)
+        missing = [
+            row
+            for row in self.rows.waiting([suspect.id for suspect in suspects])
+            if row in suspects
+        ]
+        old = [row for row in missing if row.age > _MIN_RETENTION]
+        if old and self._has_deleted_since(min(row.created_at for row in old), ends):
+            self._expired.update(row.id for row in old)
             self._report_expired(old)
-        resent = self.rows.store_again([one.id for one in missing if one.id not in self._expired])
+        resent = self.rows.store_again([row.id for row in missing if row.id not in self._expired])
         if resent:
             self._resent = resent[:_SAMPLE_SIZE]
             _logger.error(
@@ -207,7 +217,7 @@ class ReadBack:
     def _has_deleted_since(self, moment: dt.datetime, ends: Offsets) -> bool:
         """Return whether a partition has deleted records, and retains none from before then."""
         starts, offsets = self.reader.starts(ends), self.reader.offsets_at(moment, ends)
-        return any(0 < starts[one] >= offsets[one] for one in ends)
+        return any(0 < starts[partition] >= offsets[partition] for partition in ends)
 
     def _report_behind(self, ends: Offsets) -> None:
         if self._behind_since is None:
@@ -217,7 +227,7 @@ class ReadBack:
             _logger.warning(
                 "confirmations and resends wait for %d records that are not read back yet: the "
                 "topics have a backlog, or another producer has an open transaction",
-                sum(max(0, end - self._positions[one]) for one, end in ends.items()),
+                sum(max(0, end - self._positions[partition]) for partition, end in ends.items()),
             )
 
     def _report_expired(self, rows: Sequence[WaitingRow]) -> None:
@@ -229,5 +239,5 @@ class ReadBack:
             _logger.error(
                 "events are not on Kafka and stay unconfirmed (%s), because %s: %srun "
                 "`pragmatic-ddd cdc apply --reset` to send them again",
-                *(listed([one.message_id for one in rows]), reason, advice),
+                *(listed([row.message_id for row in rows]), reason, advice),
             )

@@ -27,7 +27,7 @@ def redacted(text: str, settings: CdcConfig) -> str:
         "database.password": settings.database_password,
         "connect.password": settings.connect_password or "",
     }
-    secrets = [one for name, value in properties.items() for one in _secrets(name, value)]
+    secrets = [secret for name, value in properties.items() for secret in _secrets(name, value)]
     for secret in sorted(secrets, key=len, reverse=True):
         text = text.replace(secret, _MASK)
     return text
@@ -39,4 +39,4 @@ def _secrets(name: str, value: str) -> list[str]:
     if "jaas" in name.lower():
         # A line in which no secret is recognised is hidden as a whole.
         found = ["".join(groups) for groups in _JAAS_SECRET.findall(value)] or [value]
-    return [one for one in found if one and not _PLACEHOLDER.fullmatch(one)]
+    return [secret for secret in found if secret and not _PLACEHOLDER.fullmatch(secret)]

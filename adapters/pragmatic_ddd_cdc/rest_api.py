@@ -65,7 +65,9 @@ class ConnectApi:
         if part["state"] == RUNNING:
             part = next(iter(status["tasks"]), {"state": UNASSIGNED})
         lines = part.get("trace", "").splitlines()
-        causes = [one.removeprefix("Caused by: ") for one in lines if one.startswith("Caused by: ")]
+        causes = [
+            line.removeprefix("Caused by: ") for line in lines if line.startswith("Caused by: ")
+        ]
         error = self._summary((causes or lines[:1])[-1]) if lines else None
         return TaskState(part["state"], part.get("worker_id"), error)
 
@@ -76,7 +78,9 @@ class ConnectApi:
         """
         found = self._call("GET", f"/{self.name}/offsets") or {"offsets": []}
         offsets = (
-            one["offset"] for one in found["offsets"] if one["partition"].get("server") == self.name
+            source["offset"]
+            for source in found["offsets"]
+            if source["partition"].get("server") == self.name
         )
         return next(offsets, None) or {}
 
@@ -85,9 +89,9 @@ class ConnectApi:
         _, _, plugins = self._request("GET", "/connector-plugins", None)
         versions = [
             tuple(map(int, found.groups()))
-            for one in (plugins if isinstance(plugins, list) else ())
-            if one.get("class") == plugin_class
-            and (found := re.match(r"(\d+)\.(\d+)\.(\d+)", one.get("version") or ""))
+            for plugin in (plugins if isinstance(plugins, list) else ())
+            if plugin.get("class") == plugin_class
+            and (found := re.match(r"(\d+)\.(\d+)\.(\d+)", plugin.get("version") or ""))
         ]
         return max(versions, default=None)
 
@@ -162,9 +166,9 @@ class ConnectApi:
         if self.settings.connect_url is None:
             problem = "cdc.connect-url is not set: set it to the URL of Kafka Connect's REST API"
             raise ConfigurationError([problem])
-        urls = [one.strip().rstrip("/") for one in self.settings.connect_url.split(",")]
+        urls = [url.strip().rstrip("/") for url in self.settings.connect_url.split(",")]
         failures: dict[str, Exception] = {}
-        for url in sorted(urls, key=lambda one: one != self._preferred):
+        for url in sorted(urls, key=lambda candidate: candidate != self._preferred):
             try:
                 status, result = self._send(url, method, path, body)
             except (OSError, http.client.HTTPException) as error:
@@ -172,7 +176,9 @@ class ConnectApi:
             else:
                 self._preferred = url
                 return url, status, result
-        causes = ", ".join(f"{url} ({self._summary(str(one))})" for url, one in failures.items())
+        causes = ", ".join(
+            f"{url} ({self._summary(str(failure))})" for url, failure in failures.items()
+        )
         problem = f"cannot reach Kafka Connect at {causes}"
         raise CdcError(f"{problem}: check cdc.connect-url, and that a worker runs") from failures[
             urls[0]

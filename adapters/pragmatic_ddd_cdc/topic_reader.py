@@ -84,7 +84,9 @@ class TopicReader:
             described = admin.describe_topics(request, request_timeout=_TIMEOUT_SECONDS)
             for topic, future in described.items():
                 try:
-                    partitions += [(topic, one.id) for one in future.result().partitions]
+                    partitions += [
+                        (topic, partition.id) for partition in future.result().partitions
+                    ]
                 except KafkaException as error:
                     if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                         raise
@@ -97,17 +99,26 @@ class TopicReader:
     def offsets_at(self, moment: dt.datetime, ends: Offsets) -> Offsets:
         """Return each partition's first offset whose record is not older, or else its end."""
         found = self._offsets(ends, OffsetSpec.for_timestamp(int(moment.timestamp() * 1000)))
-        return {one: end if found[one] < 0 else min(found[one], end) for one, end in ends.items()}
+        return {
+            partition: end if found[partition] < 0 else min(found[partition], end)
+            for partition, end in ends.items()
+        }
 
     def read(self, starts: Offsets, ends: Offsets, seconds: float) -> Generator[Batch, None, None]:
         """Yield the committed records from ``starts`` to at least ``ends``, for a limited time."""
         unread, deadline = set(starts), time.monotonic() + seconds
         with self._connected({topic for topic, _ in starts}) as (_, consumer):
-            consumer.assign([TopicPartition(*one, offset) for one, offset in starts.items()])
+            consumer.assign(
+                [TopicPartition(*partition, offset) for partition, offset in starts.items()]
+            )
             try:
                 while unread and time.monotonic() < deadline:
                     message_ids, positions = _unpack(consumer.consume(_BATCH_SIZE, _POLL_SECONDS))
-                    unread -= {one for one, offset in positions.items() if offset >= ends[one]}
+                    unread -= {
+                        partition
+                        for partition, offset in positions.items()
+                        if offset >= ends[partition]
+                    }
                     yield Batch(message_ids, positions, is_last=not unread)
             except KafkaException:
                 self._clients = None  # its other errors must not reach the next read
@@ -122,11 +133,13 @@ class TopicReader:
         if not topics or _has_gevent():
             return set(topics)
         try:
-            ends = {one: end for one, end in self.ends(topics).items() if one[1] == 0}
+            ends = {
+                partition: end for partition, end in self.ends(topics).items() if partition[1] == 0
+            }
             for _ in self.read(ends, ends, _TIMEOUT_SECONDS):
                 pass
         except ReadDeniedError:
-            return {one for one in topics if len(topics) == 1 or self.denied_among([one])}
+            return {topic for topic in topics if len(topics) == 1 or self.denied_among([topic])}
         return set()
 
     def close(self) -> None:
@@ -146,12 +159,15 @@ class TopicReader:
             return {}
         with self._connected({topic for topic, _ in partitions}) as (admin, _):
             futures = admin.list_offsets(
-                {TopicPartition(*one): which for one in partitions},
+                {TopicPartition(*partition): which for partition in partitions},
                 # Otherwise, another producer's open transaction would hide the records after it.
                 isolation_level=IsolationLevel.READ_UNCOMMITTED,
                 request_timeout=_TIMEOUT_SECONDS,
             )
-            return {(one.topic, one.partition): it.result().offset for one, it in futures.items()}
+            return {
+                (key.topic, key.partition): future.result().offset
+                for key, future in futures.items()
+            }
 
     @contextlib.contextmanager
     def _connected(self, topics: Collection[str]) -> Iterator[tuple[AdminClient, Consumer]]:

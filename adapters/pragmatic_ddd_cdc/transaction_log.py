@@ -35,8 +35,8 @@ class TableName:
 
     def quoted(self, mark: str = '"') -> str:
         """Return the qualified name for SQL."""
-        parts = (one.replace(mark, 2 * mark) for one in (self.schema, self.name))
-        return ".".join(f"{mark}{one}{mark}" for one in parts)
+        parts = (name.replace(mark, 2 * mark) for name in (self.schema, self.name))
+        return ".".join(f"{mark}{part}{mark}" for part in parts)
 
 
 @attrs.frozen

@@ -144,7 +144,9 @@ class BulkChange:
         skipped_jobs = 0
         if message_ids:
             ignored = _ignored(operations, message_ids, include_skipped=include_skipped)
-            ids = [one for one in dict.fromkeys(message_ids) if one not in ignored]
+            ids = [
+                message_id for message_id in dict.fromkeys(message_ids) if message_id not in ignored
+            ]
         else:
             ids, skipped_jobs = operations._select_dead_letters(  # noqa: SLF001
                 where, include_skipped=include_skipped

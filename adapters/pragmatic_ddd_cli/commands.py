@@ -329,7 +329,8 @@ def schema(
     with opened(app, database, table, must_exist=False) as found:
         added = found.subscribers().tables if durable else ()
         target = attrs.evolve(
-            found, tables=list({it.fullname: it for it in (*added, *found.tables)}.values())
+            found,
+            tables=list({known.fullname: known for known in (*added, *found.tables)}.values()),
         )
         if create:
             _create_schema(target, as_json=as_json)
@@ -402,7 +403,7 @@ def _purge_inbox(target: Target, change: BulkChange, cutoff: dt.datetime) -> Non
                 return runner.run(delete_async(age))
         return cast("Application[sa.Engine]", app).purge_inbox(older_than=age)
 
-    inbox = next(one for one in target.tables if one.info[DDL] == "inbox_ddl")
+    inbox = next(candidate for candidate in target.tables if candidate.info[DDL] == "inbox_ddl")
     is_in_scope = InboxSql(inbox, app.inbox_namespace).is_in_scope
     query = sa.select(sa.func.count()).where(is_in_scope, inbox.c.handled_at <= cutoff)
     count = target.transaction(lambda connection: connection.execute(query).scalar_one())
@@ -421,14 +422,18 @@ def _print_schema(dialect: str, tables: Sequence[sa.Table], *, as_json: bool) ->
     if as_json:
         print_json({"statements": statements})
     else:
-        for line in "\n\n".join(f"{one};" for one in statements).expandtabs(4).splitlines():
+        for line in (
+            "\n\n".join(f"{statement};" for statement in statements).expandtabs(4).splitlines()
+        ):
             print_line(line.rstrip())
 
 
 def _create_schema(target: Target, *, as_json: bool) -> None:
     def create(connection: sa.Connection) -> list[str]:
         exists = sa.inspect(connection).has_table
-        missing = [one for one in target.tables if not exists(one.name, schema_of(one, connection))]
+        missing = [
+            table for table in target.tables if not exists(table.name, schema_of(table, connection))
+        ]
         for table in missing:
             table.create(connection)
         return [table.fullname for table in missing]

@@ -70,7 +70,9 @@ def lock(
     breaks = _without(breaks, Direction.STORED, forget or (), "--forget")
     if breaks:
         _report(breaks)
-        flags = {f"{_ACCEPTANCES[one.direction]} {shlex.quote(one.event)}" for one in found}
+        flags = {
+            f"{_ACCEPTANCES[change.direction]} {shlex.quote(change.event)}" for change in found
+        }
         advice = "fix the breaks, and accept all others in one command"
         raise CommandError(f"{path} was not changed: {advice} ({' '.join(sorted(flags))})")
     updated = checker.updated(locked or {}, forget or ())
@@ -164,12 +166,14 @@ def _check_names(
     checker: ContractChecker, locks: dict[Path, Lock], unrelated: list[str], *, is_strict: bool
 ) -> list[Break]:
     """Report the events that no producer's file has."""
-    absent = [set(checker.absent_from(one)) for one in locks.values()]
+    absent = [set(checker.absent_from(lock)) for lock in locks.values()]
     if others := sorted(set.intersection(*absent)):
         print_remark(f"not in {' or '.join(map(str, locks))}, so not checked: {', '.join(others)}")
-    unused = sorted(name for one in locks.values() for name in one.keys() - checker.consumed(one))
+    unused = sorted(
+        name for lock in locks.values() for name in lock.keys() - checker.consumed(lock)
+    )
     breaks = []
-    for name in (one for one in others if one not in unrelated):
+    for name in (other for other in others if other not in unrelated):
         for similar in difflib.get_close_matches(name, unused, n=1, cutoff=0.9):
             problem = f"{name} may be a misspelling of {similar}"
             if is_strict:
@@ -219,13 +223,17 @@ def _without(
     breaks: list[Break], direction: Direction, names: Sequence[str], option: str
 ) -> list[Break]:
     """Remove accepted breaks. An unneeded option is an error, so it cannot stay in a script."""
-    accepted = [one for one in breaks if one.direction is direction and one.event in names]
-    if unneeded := sorted(set(names) - {one.event for one in accepted}):
+    accepted = [
+        change for change in breaks if change.direction is direction and change.event in names
+    ]
+    if unneeded := sorted(set(names) - {change.event for change in accepted}):
         problem = f"{option}: no change to {unneeded[0]!r} {_HEADINGS[direction]}"
-        if others := {one.event for one in breaks if one.direction is direction} - set(names):
+        if others := {change.event for change in breaks if change.direction is direction} - set(
+            names
+        ):
             problem += f"; expected {' or '.join(sorted(others))}"
         raise CommandError(problem, USAGE_ERROR)
-    return [one for one in breaks if one not in accepted]
+    return [change for change in breaks if change not in accepted]
 
 
 def _changed(before: Lock, after: Lock) -> list[str]:
@@ -253,9 +261,9 @@ def _report(
     if as_json:
         print_json({"ok": is_ok, "breaks": list(map(attrs.asdict, breaks)), "unlocked": unlocked})
     elif breaks:
-        for one in breaks:
-            print_line(f"{one.event}: {_HEADINGS[one.direction]}: {one.problem}")
-            print_line(f"  fix: {one.fix}")
+        for change in breaks:
+            print_line(f"{change.event}: {_HEADINGS[change.direction]}: {change.problem}")
+            print_line(f"  fix: {change.fix}")
     else:
         print_line("no breaking changes")
         if unlocked:

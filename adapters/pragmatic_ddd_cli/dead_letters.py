@@ -83,7 +83,7 @@ def list_dead_letters(
     if not letters:
         _explain_no_match(queue, where)
     if as_json:
-        items = [views.letter_json(one) for one in letters]
+        items = [views.letter_json(letter) for letter in letters]
         print_json({"group": queue.group, "dead_letters": items, "has_more": has_more})
     elif not letters:
         matching = "" if where == MessageFilter() else " that match"
@@ -185,7 +185,7 @@ def _select(
             selected[letter.id] = aggregate
     if not selected:
         _explain_no_match(queue, where)
-    elif is_redrive and (count := sum(others[one] for one in set(selected.values()))):
+    elif is_redrive and (count := sum(others[aggregate] for aggregate in set(selected.values()))):
         print_remark(
             f"warning: this leaves out {count} dead letter(s) of the same aggregates; to keep "
             "their order, redrive them together with --aggregate or --all"

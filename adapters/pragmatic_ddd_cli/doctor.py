@@ -67,23 +67,27 @@ def doctor(
     It lists each check as `ok`, `skipped`, `warning` or `error`. It exits with 1 for an error, and
     with --strict also for a warning. With `--skip broker`, no check connects to the broker.
     """
-    if unknown := [one for one in skip or () if one not in CHECKS]:
+    if unknown := [name for name in skip or () if name not in CHECKS]:
         problem = f"--skip: expected one of {', '.join(CHECKS)}, got {unknown[0]!r}"
         raise CommandError(problem, USAGE_ERROR)
     threshold = _threshold(long_transaction)
     with opened(app, database, table) as target:
         results = _results(target, roles, skip or (), threshold)
     findings = [finding for result in results for finding in result.findings]
-    errors = sum(one.severity is Severity.ERROR for one in findings)
+    errors = sum(finding.severity is Severity.ERROR for finding in findings)
     warnings = len(findings) - errors
     is_ok = not (findings if strict else errors)
     if as_json:
         checks = [
-            {"check": one.check, "status": one.status, "skip_reason": one.skip_reason}
-            for one in results
+            {"check": result.check, "status": result.status, "skip_reason": result.skip_reason}
+            for result in results
         ]
         totals = {"ok": is_ok, "errors": errors, "warnings": warnings}
-        lags = [list(map(attrs.asdict, it.topics)) for it in results if isinstance(it, LagResult)]
+        lags = [
+            list(map(attrs.asdict, result.topics))
+            for result in results
+            if isinstance(result, LagResult)
+        ]
         details = {"checks": checks, "findings": list(map(attrs.asdict, findings))}
         unsubscribed = [name for result in results for name in _unsubscribed_events(result)]
         facts = {"consumer_lag": lags[0] if lags else None, "unsubscribed_events": unsubscribed}
@@ -98,7 +102,7 @@ def doctor(
             _print(result, app, database)
         if target.app is None:
             print_line("the dead-letters check covered only the outbox; consumers need --app")
-        skipped = counted(sum(one.status == "skipped" for one in results), "check")
+        skipped = counted(sum(result.status == "skipped" for result in results), "check")
         print_line(f"{counted(errors, 'error')}, {counted(warnings, 'warning')}, {skipped} skipped")
     return SUCCESS if is_ok else FAILURE
 

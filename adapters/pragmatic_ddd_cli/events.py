@@ -46,7 +46,7 @@ def export(
         print_json(json_schema_of(catalogue))
     else:
         print_json(asyncapi_of(catalogue))
-        if any(one.schema is None and not one.broadcast_by for one in catalogue.events):
+        if any(event.schema is None and not event.broadcast_by for event in catalogue.events):
             print_remark(
                 "payloads are omitted: the serializer needs its own schema_of(event_class)"
             )

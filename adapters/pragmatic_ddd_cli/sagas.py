@@ -89,5 +89,5 @@ def show(
 
 
 def _name_hint(sagas: SagaOperations, name: str | None) -> str:
-    names = [] if name is None else [one.name for one in sagas.summary()]
+    names = [] if name is None else [saga.name for saga in sagas.summary()]
     return f"; the known sagas are {', '.join(names)}" if names and name not in names else ""

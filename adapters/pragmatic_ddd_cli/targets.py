@@ -148,7 +148,7 @@ class Target:
     @property
     def is_durable(self) -> bool:
         """Whether it is an application with ``durable=True``."""
-        return self.subscribers().tables.deliveries.name in {one.name for one in self.tables}
+        return self.subscribers().tables.deliveries.name in {table.name for table in self.tables}
 
     def mention_durable_dead_letters(self) -> None:
         """Name the subscribers that have dead letters, for a command that does not cover them."""
@@ -284,7 +284,7 @@ def _rejects_option(engine: sa.Engine, names: Sequence[str]) -> bool:
         return True
     try:
         with contextlib.closing(StorePool(engine, is_separate=True)) as pool:
-            pool.run(lambda it: it.connect().close())
+            pool.run(lambda pooled: pooled.connect().close())
     except Exception as error:  # noqa: BLE001  # the command reports any other failure
         return not set(names).isdisjoint(re.findall(r"['\"](\w+)['\"]", str(error)))
     return False

@@ -78,7 +78,7 @@ def print_fields(fields: dict[str, object]) -> None:
 
 def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Write a table with one line per row. Nothing is wrapped, so that ids can be copied."""
-    table = Table(*(Column(one, no_wrap=True) for one in headers), box=None, pad_edge=False)
+    table = Table(*(Column(header, no_wrap=True) for header in headers), box=None, pad_edge=False)
     for row in rows:
         table.add_row(*(Text(printable(cell)) for cell in row))
     console = Console(file=io.StringIO(), width=_UNLIMITED_WIDTH, color_system=None)

@@ -135,16 +135,18 @@ def change(
         target.require(target.subscribers().tables.timers)
         timers, ignored = target.timers, {}
         chosen = {} if timer_ids else timers.matching(where)
-        for one in timer_ids or ():
-            if (found := timers.find(one)) is None:
-                ignored[one] = _NOT_FOUND
+        for timer_id in timer_ids or ():
+            if (found := timers.find(timer_id)) is None:
+                ignored[timer_id] = _NOT_FOUND
             elif verb == "fire" and found.entry.fire_at is None:
-                ignored[one] = "has fired, and waits for its saga: see `pragmatic-ddd sagas show`"
+                ignored[timer_id] = (
+                    "has fired, and waits for its saga: see `pragmatic-ddd sagas show`"
+                )
             else:
-                chosen[one] = found.entry.kind
+                chosen[timer_id] = found.entry.kind
         if not chosen:
             known_names.mention_for_timers(where, target)
-        for key in sorted(_EFFECTS.keys() & {(verb, one) for one in chosen.values()}):
+        for key in sorted(_EFFECTS.keys() & {(verb, timer_kind) for timer_kind in chosen.values()}):
             print_remark(_EFFECTS[key])
         apply, done = (timers.fire, "made due") if verb == "fire" else (timers.cancel, "cancelled")
         is_confirmed = yes or bool(timer_ids)

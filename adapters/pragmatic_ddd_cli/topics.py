@@ -104,7 +104,7 @@ def create(
     --replication is 3 or more, `min.insync.replicas` is set to a majority; otherwise it is the
     cluster's default.
     """
-    if not all(one.strip() for one in broker_names or ()):
+    if not all(name.strip() for name in broker_names or ()):
         raise CommandError("--broker-name must not be blank", USAGE_ERROR)
     results = required_application(app, "topics create").create_topics(
         queues=queues,
@@ -113,7 +113,7 @@ def create(
         start_from=None if start_from is None else start_from.value,
         dry_run=dry_run,
     )
-    is_ok = all(one.status is not SetupStatus.FAILED for one in results)
+    is_ok = all(result.status is not SetupStatus.FAILED for result in results)
     if as_json:
         print_json({"ok": is_ok, "dry_run": dry_run, "results": list(map(attrs.asdict, results))})
     elif not results:
@@ -123,7 +123,7 @@ def create(
             f"If you expected RocketMQ or Kafka, check its broker argument"
         )
     else:
-        rows = [(one.status, one.kind, one.name, one.detail) for one in results]
+        rows = [(result.status, result.kind, result.name, result.detail) for result in results]
         print_table(("STATUS", "KIND", "NAME", "DETAIL"), rows)
         if dry_run:
             print_remark("dry run: nothing was created")

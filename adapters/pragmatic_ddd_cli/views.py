@@ -41,7 +41,7 @@ def status_json(report: StatusReport) -> dict[str, object]:
         "oldest_unconfirmed_seconds": round(report.oldest_unconfirmed_age.total_seconds(), 3),
         "sent_per_second": round(report.sent_per_second, 3),
         "blocked_aggregates": report.blocked_aggregates,
-        "blocked": [attrs.asdict(one) for one in report.blocked],
+        "blocked": [attrs.asdict(aggregate) for aggregate in report.blocked],
     }
 
 
@@ -137,7 +137,7 @@ def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
         "unserved": status.unserved,
         "withdrawn": dict(status.withdrawn),
         "blocked_aggregates": status.blocked_aggregates,
-        "blocked": [attrs.asdict(one) for one in status.blocked],
+        "blocked": [attrs.asdict(aggregate) for aggregate in status.blocked],
         "activity": status.activity,
         "read_model": status.read_model and _read_model_json(status.read_model),
         "held_aggregates": status.held_aggregates,
@@ -291,14 +291,14 @@ def print_letters(letters: Sequence[ConsumerDeadLetter]) -> None:
         ["ID", "TYPE", "AGGREGATE", "FAILED", "ATTEMPTS", "ERROR"],
         [
             [
-                one.id,
-                one.event_type or None,
-                f"{one.aggregate_type} {one.aggregate_id}".strip() or None,
-                one.failed_at,
-                one.attempts,
-                shortened(one.error or None),
+                letter.id,
+                letter.event_type or None,
+                f"{letter.aggregate_type} {letter.aggregate_id}".strip() or None,
+                letter.failed_at,
+                letter.attempts,
+                shortened(letter.error or None),
             ]
-            for one in letters
+            for letter in letters
         ],
     )
 
@@ -326,9 +326,9 @@ def print_timer_status(timers: TimerBacklog | None, sagas: Sequence[SagaSummary]
         age = _rounded(timers.oldest_overdue_age)
         print_fields({"overdue timers": timers.overdue, "oldest overdue": age})
     rows = []
-    for one in sagas:
-        oldest = _rounded(one.oldest_running_age) if one.running else None
-        rows.append([one.name, one.running, one.waiting, one.failing, oldest])
+    for saga in sagas:
+        oldest = _rounded(saga.oldest_running_age) if saga.running else None
+        rows.append([saga.name, saga.running, saga.waiting, saga.failing, oldest])
     if rows:
         print_line()
         print_table(["SAGA", "RUNNING", "WAITING", "FAILING", "OLDEST"], rows)
@@ -337,17 +337,26 @@ def print_timer_status(timers: TimerBacklog | None, sagas: Sequence[SagaSummary]
 def print_timers(entries: Sequence[TimerEntry]) -> None:
     """Print one line per timer."""
     rows = []
-    for one in entries:
-        event = one.name, one.event_type, f"{one.aggregate_type} {one.aggregate_id}"
-        rows.append([one.id, one.due_at, one.state, one.kind, *event, shortened(one.last_error)])
+    for timer in entries:
+        event = timer.name, timer.event_type, f"{timer.aggregate_type} {timer.aggregate_id}"
+        rows.append(
+            [timer.id, timer.due_at, timer.state, timer.kind, *event, shortened(timer.last_error)]
+        )
     print_table(["ID", "DUE", "STATE", "KIND", "NAME", "TYPE", "AGGREGATE", "ERROR"], rows)
 
 
 def print_instances(entries: Sequence[SagaEntry]) -> None:
     """Print one line per saga instance."""
     rows = [
-        [it.saga_type, it.key, it.status, _rounded(it.age), it.handled, shortened(it.last_error)]
-        for it in entries
+        [
+            saga.saga_type,
+            saga.key,
+            saga.status,
+            _rounded(saga.age),
+            saga.handled,
+            shortened(saga.last_error),
+        ]
+        for saga in entries
     ]
     print_table(["SAGA", "KEY", "STATUS", "AGE", "EVENTS", "ERROR"], rows)
 
@@ -378,9 +387,16 @@ def _rounded(age: dt.timedelta) -> dt.timedelta:
     return dt.timedelta(seconds=round(age.total_seconds()))
 
 
-def _blocked_cells(one: BlockedAggregate) -> list[object]:
-    aggregate = f"{one.aggregate_type} {one.aggregate_id}"
-    return [aggregate, one.waiting, one.message_id, one.status, one.attempts, shortened(one.error)]
+def _blocked_cells(blocked: BlockedAggregate) -> list[object]:
+    aggregate = f"{blocked.aggregate_type} {blocked.aggregate_id}"
+    return [
+        aggregate,
+        blocked.waiting,
+        blocked.message_id,
+        blocked.status,
+        blocked.attempts,
+        shortened(blocked.error),
+    ]
 
 
 def shortened(error: str | None) -> str | None:

@@ -36,7 +36,9 @@ class CataloguePage:
             catalogue = catalogue_of(self.app)
         text = visit.query("search").strip().casefold()
         events = [
-            (one, list(_fields(one.schema))) for one in catalogue.events if _mentions(one, text)
+            (event, list(_fields(event.schema)))
+            for event in catalogue.events
+            if _mentions(event, text)
         ]
         return visit.render(
             "catalogue", catalogue=catalogue, events=events, standard=_STANDARD_FIELDS
@@ -45,7 +47,10 @@ class CataloguePage:
 
 def _mentions(event: CatalogueEvent, text: str) -> bool:
     names = [event.name, *event.aliases, *event.topics, *event.broadcast_by]
-    return any(text in one.casefold() for one in (*names, *(it.name for it in event.receivers)))
+    return any(
+        text in name.casefold()
+        for name in (*names, *(receiver.name for receiver in event.receivers))
+    )
 
 
 def _fields(schema: object, path: str = "") -> Iterator[tuple[str, str, bool]]:
@@ -59,9 +64,9 @@ def _fields(schema: object, path: str = "") -> Iterator[tuple[str, str, bool]]:
             yield from _fields(member, inner)
     yield from _fields(schema.get("items"), f"{path}[]")
     yield from _fields(schema.get("additionalProperties"), f"{path}.*")
-    variants = [one for one in schema.get("anyOf", ()) if one != {"type": "null"}]
-    for one in variants:
-        yield from _fields(one, f"{path}({_type(one)})" if len(variants) > 1 else path)
+    variants = [variant for variant in schema.get("anyOf", ()) if variant != {"type": "null"}]
+    for variant in variants:
+        yield from _fields(variant, f"{path}({_type(variant)})" if len(variants) > 1 else path)
     for name, recursive_type in schema.get("definitions", {}).items():
         yield from _fields(recursive_type, f"({name})")
 
@@ -71,11 +76,11 @@ def _type(schema: Json | bool) -> str:  # noqa: FBT001  # true is a schema
         case {"$ref": name} | {"allOf": [_, {"$ref": name}]}:
             names = [name.rpartition("/")[2]]
         case {"anyOf": members}:
-            names = [_type(one) for one in members]
+            names = [_type(member) for member in members]
         case {"const": value}:
             names = [json.dumps(value, ensure_ascii=False)]
         case {"enum": values}:
-            names = [json.dumps(one, ensure_ascii=False) for one in values]
+            names = [json.dumps(choice, ensure_ascii=False) for choice in values]
         case {"items": list(members)}:
             names = [f"[{', '.join(map(_type, members))}]"]
         case {"items": member}:

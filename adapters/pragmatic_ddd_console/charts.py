@@ -27,10 +27,10 @@ class Chart:
 
 def throughput_chart(intervals: Sequence[ActivityInterval]) -> Chart:
     """Return messages per second, on a linear scale from zero."""
-    rates = [one.sent_per_second for one in intervals]
+    rates = [interval.sent_per_second for interval in intervals]
     quarter = max(*rates, 0.004) / 4 if any(rates) else 1
     power = 10 ** math.floor(math.log10(quarter))
-    step = next(power * one for one in (1, 2, 5, 10) if power * one >= quarter)
+    step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= quarter)
     steps = max(1, math.ceil(max(rates) / step))
     return Chart(
         [(_position(index / steps), number(index * step)) for index in range(steps + 1)],
@@ -41,10 +41,12 @@ def throughput_chart(intervals: Sequence[ActivityInterval]) -> Chart:
 def latency_chart(intervals: Sequence[ActivityInterval]) -> Chart:
     """Return latencies on a logarithmic scale, on which one replay does not flatten the rest."""
     series = {
-        "p95": [_seconds(one.p95_latency) for one in intervals],
-        "median": [_seconds(one.median_latency) for one in intervals],
+        "p95": [_seconds(interval.p95_latency) for interval in intervals],
+        "median": [_seconds(interval.median_latency) for interval in intervals],
     }
-    values = [one for line in series.values() for one in line if one is not None] or [0.01]
+    values = [latency for line in series.values() for latency in line if latency is not None] or [
+        0.01
+    ]
     low = max(tick for tick in _LATENCY_TICKS[:-1] if tick <= min(values))
     high = min(tick for tick in _LATENCY_TICKS if tick >= max(values) and tick > low)
 
@@ -54,7 +56,10 @@ def latency_chart(intervals: Sequence[ActivityInterval]) -> Chart:
     ticks = [tick for tick in _LATENCY_TICKS if low <= tick <= high]
     return Chart(
         [(position(tick), duration(dt.timedelta(seconds=tick))) for tick in ticks],
-        {name: [one and position(one) for one in line] for name, line in series.items()},
+        {
+            name: [latency and position(latency) for latency in line]
+            for name, line in series.items()
+        },
     )
 
 

@@ -185,7 +185,9 @@ class DeadLetterPages:
             ("POST", f"{self._path}/confirm"): self._act,
         }
         if isinstance(side := self.side, ConsumerSide):
-            routes["GET", side.detail_path] = self.workers.page(lambda it: self._letter(side, it))
+            routes["GET", side.detail_path] = self.workers.page(
+                lambda visit: self._letter(side, visit)
+            )
         return routes
 
     @property
@@ -218,10 +220,15 @@ class DeadLetterPages:
         letters = listing.letters
         if not ids and group != "all":
             groups = group_by_error(letters)
-            letters = next((one.letters for one in groups if digest(one.pattern) == group), ())
-        chosen = [one for one in letters if action != "redrive" or one.problem is None]
-        aggregates = Counter((one.aggregate_type, one.aggregate_id) for one in listing.letters)
-        touched = {(one.aggregate_type, one.aggregate_id) for one in letters}
+            letters = next(
+                (candidate.letters for candidate in groups if digest(candidate.pattern) == group),
+                (),
+            )
+        chosen = [letter for letter in letters if action != "redrive" or letter.problem is None]
+        aggregates = Counter(
+            (letter.aggregate_type, letter.aggregate_id) for letter in listing.letters
+        )
+        touched = {(letter.aggregate_type, letter.aggregate_id) for letter in letters}
         return visit.render_form(
             "confirm",
             side=self.side,
@@ -230,7 +237,7 @@ class DeadLetterPages:
             listing=listing,
             letters=chosen,
             excluded=len(letters) - len(chosen),
-            left_behind=sum(aggregates[one] for one in touched) - len(letters),
+            left_behind=sum(aggregates[aggregate] for aggregate in touched) - len(letters),
             max_reason_length=MAX_REASON_LENGTH,
         )
 

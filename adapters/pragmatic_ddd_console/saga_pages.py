@@ -14,7 +14,7 @@ from pragmatic_ddd_console.rendering import Routes, Visit, checking_input
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import SagaOperations, SagaPage
 
-_TABS = {"unfinished": (), "failing": (), **{one.lower(): (one,) for one in SagaStatus}}
+_TABS = {"unfinished": (), "failing": (), **{status.lower(): (status,) for status in SagaStatus}}
 _AGES = {
     "5min": dt.timedelta(minutes=5),
     "1h": dt.timedelta(hours=1),

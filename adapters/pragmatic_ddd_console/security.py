@@ -40,7 +40,7 @@ _HOST_HEADER = re.compile(r"(?:([\w.-]+)|\[([0-9a-f:.]+)\])(?::\d{1,5})?", re.AS
 
 def checked_hosts(hosts: Iterable[str]) -> frozenset[str]:
     """Return the allowed host names in lower case, and IPv6 addresses without brackets."""
-    names = [one.lower().strip("[]") for one in checked_ids("allowed_hosts", hosts)]
+    names = [host.lower().strip("[]") for host in checked_ids("allowed_hosts", hosts)]
     if not names or not all(map(_HOST_NAME.fullmatch, names)):
         raise ValueError(
             "allowed_hosts must be host names without a scheme, port or wildcard, such as "

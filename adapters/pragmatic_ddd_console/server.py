@@ -43,7 +43,7 @@ class TokenAuth:
             if is_equal(request.cookies.get(self.cookie, ""), session):
                 return self.actor
         elif request.method == "GET" and self._is_token(query["token"]):
-            rest = urlencode([one for one in query.multi_items() if one[0] != "token"])
+            rest = urlencode([pair for pair in query.multi_items() if pair[0] != "token"])
             path = "/" + quote(request.scope["path"]).lstrip("/")  # "//" would name another host
             response = RedirectResponse(f"{path}?{rest}" if rest else path, HTTPStatus.SEE_OTHER)
             set_cookie(request, response, self.cookie, session)

@@ -21,7 +21,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
 )
 
 _MAX_AGGREGATES = 20
-_TABS = {"errors": BLOCKING, **{one.lower(): (one,) for one in DeliveryStatus}, "all": ()}
+_TABS = {"errors": BLOCKING, **{status.lower(): (status,) for status in DeliveryStatus}, "all": ()}
 
 
 @attrs.frozen

@@ -102,8 +102,8 @@ def _highlighted(source: str) -> Iterator[str]:
 
 
 FILTERS: dict[str, Callable[..., object]] = {
-    one.__name__: one
-    for one in (
+    function.__name__: function
+    for function in (
         cause,
         counted,
         digest,

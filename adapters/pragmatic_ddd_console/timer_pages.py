@@ -71,10 +71,12 @@ class TimerPages:
         def change() -> int:
             if timers is None or (found := timers.find(timer_id)) is None:
                 return 0
-            one = found.entry
+            timer = found.entry
             with audit(visit, action, "timer") as log:  # a cancelled timer leaves no other record
-                owner = f"{one.aggregate_type!r} {one.aggregate_id!r}"
-                log(f"requested for {timer_id!r}: {one.event_type!r} as {one.name!r} of {owner}")
+                owner = f"{timer.aggregate_type!r} {timer.aggregate_id!r}"
+                log(
+                    f"requested for {timer_id!r}: {timer.event_type!r} as {timer.name!r} of {owner}"
+                )
                 changed = (timers.fire if action == "fire" else timers.cancel)([timer_id])
                 log(f"changed {changed} of 1 timers")
             return changed

@@ -127,7 +127,7 @@ LEADER: Final = Durability(
     survives_node_loss=False,
 )
 
-DURABILITIES: Final[Mapping[str, Durability]] = {each.name: each for each in (ALL, LEADER)}
+DURABILITIES: Final[Mapping[str, Durability]] = {level.name: level for level in (ALL, LEADER)}
 
 _ZERO = dt.timedelta()
 _SECOND = dt.timedelta(seconds=1)
@@ -309,7 +309,9 @@ def _are_valid(lines: Sequence[str]) -> bool:
     The client sets properties in order, so it stops at the unknown one and is never created.
     """
     try:
-        settings = {name: one for name, one in extra_settings(lines).items() if name not in _UNUSED}
+        settings = {
+            name: value for name, value in extra_settings(lines).items() if name not in _UNUSED
+        }
         Producer({**settings, _UNKNOWN_NAME: ""})
     except (KafkaException, TypeError, ValueError) as error:
         return _UNKNOWN_NAME in str(error)

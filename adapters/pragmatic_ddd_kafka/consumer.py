@@ -109,7 +109,7 @@ class KafkaSource:
                 raise
         finally:  # the client does not return these records again
             self._renew_trust()
-            lanes.add([one for one in batch if self._is_assigned(one)])
+            lanes.add([message for message in batch if self._is_assigned(message)])
         if self._errors.is_fatal:
             raise SourceFailedError(f"fatal client error: {self._errors.since(0)}")
         self._committer.commit_if_due(self._client, is_idle=not batch)
@@ -207,7 +207,9 @@ class KafkaSource:
 
     def _on_assign(self, _: Consumer, partitions: Sequence[TopicPartition]) -> None:
         ids = _ids(partitions)
-        self._partitions.update({one: AssignedPartition(one) for one in ids})
+        self._partitions.update(
+            {partition_id: AssignedPartition(partition_id) for partition_id in ids}
+        )
         if ids:
             _logger.info("%s was assigned %s", self.name, _describe(ids))
 
@@ -238,9 +240,15 @@ class KafkaSource:
     def _forget(self, ids: Sequence[PartitionId]) -> list[AssignedPartition]:
         """Drop the buffered records of these partitions, and return their progress."""
         self._lanes.revoke(ids)
-        forgotten = [self._partitions.pop(one) for one in ids if one in self._partitions]
+        forgotten = [
+            self._partitions.pop(partition_id)
+            for partition_id in ids
+            if partition_id in self._partitions
+        ]
         with suppress(KafkaException):  # or they would still be paused when they are assigned again
-            self._client.resume([TopicPartition(*one.id) for one in forgotten if one.is_paused])
+            self._client.resume(
+                [TopicPartition(*partition.id) for partition in forgotten if partition.is_paused]
+            )
         return forgotten
 
 
@@ -250,7 +258,7 @@ def _size(record: ReceivedRecord) -> int:
 
 
 def _ids(partitions: Sequence[TopicPartition]) -> list[PartitionId]:
-    return [(each.topic, each.partition) for each in partitions]
+    return [(partition.topic, partition.partition) for partition in partitions]
 
 
 def _describe(ids: Sequence[PartitionId]) -> str:

@@ -104,10 +104,10 @@ class KafkaDeadLetterQueue:
         with self._reader() as reader:
             for partition, offsets in reader.offsets().items():
                 records = reader.records(partition, offsets)
-                resolved = {one for record in records for one in _resolved_by(record)}
+                resolved = {letter_id for record in records for letter_id in _resolved_by(record)}
                 for record in reader.records(partition, offsets):
                     if not _resolved_by(record) and _id(record) not in resolved:
-                        own = [one for one in record.headers if is_foreign_header(one[0])]
+                        own = [header for header in record.headers if is_foreign_header(header[0])]
                         yield self._letter(record), attrs.evolve(record, value=None, headers=own)
 
     def _letter(self, record: ReceivedRecord) -> ConsumerDeadLetter:

@@ -97,7 +97,7 @@ def _existing(
     for resource, result in results.items():
         name = resource.name
         partitions = topics[name].partitions.values()
-        if leaderless := [one.id for one in partitions if one.leader < 0]:
+        if leaderless := [partition.id for partition in partitions if partition.leader < 0]:
             yield _error(
                 check="topics",
                 problem=f"partitions {leaderless} of topic {name} have no leader",

@@ -12,14 +12,14 @@ def lag_of(reader: TopicReader, auto_offset_reset: str) -> ConsumerLag:
     """Return the lag of the reader's group on its topic, or raise ``KafkaException``."""
     unread = _uncommitted(reader, auto_offset_reset)
     try:
-        first = reader.first_records({number: one.start for number, one in unread.items()})
+        first = reader.first_records({number: offsets.start for number, offsets in unread.items()})
     except KafkaException as error:
         if error.args[0].code() != KafkaError.TOPIC_AUTHORIZATION_FAILED:
             raise
         return ConsumerLag(topic=reader.topic, messages=sum(map(len, unread.values())))
     # The offsets of a partition without a further record belong to transaction markers.
     records = [record for record in first.values() if record is not None]
-    ages = [time.time() - one.timestamp_ms / 1000 for one in records if one.timestamp_ms]
+    ages = [time.time() - record.timestamp_ms / 1000 for record in records if record.timestamp_ms]
     return ConsumerLag(
         topic=reader.topic,
         messages=sum(len(unread[record.partition]) for record in records),

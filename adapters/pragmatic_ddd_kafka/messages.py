@@ -221,7 +221,9 @@ def as_foreign(record: ReceivedRecord) -> ForeignMessage:
         key=(record.key or b"").decode(errors="replace"),
         headers={name: text for name, text in texts.items() if is_foreign_header(name)},
     )
-    return restored(message, {name: texts[it] for it, name in _ATTRIBUTE_OF.items() if it in texts})
+    return restored(
+        message, {name: texts[header] for header, name in _ATTRIBUTE_OF.items() if header in texts}
+    )
 
 
 def is_foreign_header(name: str) -> bool:

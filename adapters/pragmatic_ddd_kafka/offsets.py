@@ -74,10 +74,10 @@ class OffsetCommitter:
     def on_commit(self, error: KafkaError | None, offsets: Sequence[TopicPartition]) -> None:
         """Record the result of an asynchronous commit. The client calls this during ``poll``."""
         self._is_in_flight = False
-        for each in offsets:
-            partition = self.partitions.get((each.topic, each.partition))
-            if partition is not None and each.error is None and error is None:
-                partition.committed = each.offset
+        for result in offsets:
+            partition = self.partitions.get((result.topic, result.partition))
+            if partition is not None and result.error is None and error is None:
+                partition.committed = result.offset
         if cause := error or _first_error(offsets):
             self._not_before = time.monotonic() + _BACKOFF_SECONDS
             _logger.log(
@@ -119,11 +119,11 @@ class OffsetCommitter:
 def _uncommitted(partitions: Iterable[AssignedPartition]) -> list[TopicPartition]:
     # The leader epoch lets the next consumer detect log truncation after a leader change.
     return [
-        TopicPartition(*each.id, last.offset + 1, leader_epoch=last.leader_epoch)
-        for each in partitions
-        if (last := each.handled) is not None and last.offset + 1 != each.committed
+        TopicPartition(*partition.id, last.offset + 1, leader_epoch=last.leader_epoch)
+        for partition in partitions
+        if (last := partition.handled) is not None and last.offset + 1 != partition.committed
     ]
 
 
 def _first_error(offsets: Iterable[TopicPartition]) -> KafkaError | None:
-    return next((each.error for each in offsets if each.error is not None), None)
+    return next((result.error for result in offsets if result.error is not None), None)

@@ -19,7 +19,7 @@ _POLL_SECONDS = 0.05
 
 def replicas_of(topic: TopicMetadata) -> int:
     """Return the smallest replica count of a topic's partitions, or 0 if it has none yet."""
-    return min((len(one.replicas) for one in topic.partitions.values()), default=0)
+    return min((len(partition.replicas) for partition in topic.partitions.values()), default=0)
 
 
 def single_replica_problem(replicas: int | None, brokers: int) -> str | None:

@@ -49,9 +49,9 @@ class TopicReader:
         except KafkaException as error:
             cause = self.client.poll(0)  # a missing permission is reported only here
             raise KafkaException((cause is not None and cause.error()) or error.args[0]) from error
-        if errors := [each.error for each in found if each.error is not None]:
+        if errors := [result.error for result in found if result.error is not None]:
             raise KafkaException(errors[0])
-        return {each.partition: each.offset for each in found}
+        return {result.partition: result.offset for result in found}
 
     def records(self, partition: int, offsets: range) -> Iterator[ReceivedRecord]:
         """Yield a partition's records in that range."""

@@ -31,17 +31,17 @@ def process_span(manager: object, subscriber: str, event: DomainEvent) -> SpanDe
 
 def batch_span(manager: object, subscriber: str, events: Sequence[DomainEvent]) -> SpanDescription:
     """Describe one call of a durable subscriber, with the attributes that its events share."""
-    first, *others = spans = [process_span(manager, subscriber, one) for one in events]
+    first, *others = spans = [process_span(manager, subscriber, event) for event in events]
     if not others:
         return first
     attributes = {
         name: value
         for name, value in first.attributes.items()
-        if all(one.attributes.get(name) == value for one in others)
+        if all(other.attributes.get(name) == value for other in others)
     }
     attributes["messaging.batch.message_count"] = len(events)
     name = first.name if "messaging.destination.name" in attributes else "process"
-    return SpanDescription(name, first.kind, attributes, [one.headers[0] for one in spans])
+    return SpanDescription(name, first.kind, attributes, [span.headers[0] for span in spans])
 
 
 def _span(

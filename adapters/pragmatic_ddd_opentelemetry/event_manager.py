@@ -50,7 +50,7 @@ class TracedEventManager:
             self._spans.end(self._spans.start(tracer, describe, started_at_ns), result)
 
         try:
-            results = [list(one) for one in self._manager.publish_runs(runs)]
+            results = [list(run_results) for run_results in self._manager.publish_runs(runs)]
         except BaseException as error:
             for run in runs:
                 record(run[0], error)
@@ -113,7 +113,8 @@ class TracedPipelinedEventManager(TracedEventManager):
             return results
         # One span per message, because each may belong to another trace.
         spans = [
-            self._spans.start(tracer, partial(send_span, self._manager, one)) for one in messages
+            self._spans.start(tracer, partial(send_span, self._manager, message))
+            for message in messages
         ]
         try:
             results = list(self._manager.publish_many(messages))

@@ -87,16 +87,18 @@ class Spans:
         """Start a span, by default now. If that fails, return one that records nothing."""
         try:
             span = describe()
-            stored = [trace.get_current_span(_W3C.extract(one)) for one in span.headers]
-            contexts = [one.get_span_context() for one in stored]
-            origins = {(one.trace_id, one.span_id): one for one in contexts}.values()
+            stored = [trace.get_current_span(_W3C.extract(headers)) for headers in span.headers]
+            contexts = [stored_span.get_span_context() for stored_span in stored]
+            origins = {
+                (context.trace_id, context.span_id): context for context in contexts
+            }.values()
             has_parent = len(origins) == 1 and contexts[0].is_valid
             return tracer.start_span(
                 span.name,
                 context=trace.set_span_in_context(stored[0]) if has_parent else None,
                 kind=span.kind,
                 attributes=span.attributes,
-                links=[trace.Link(one) for one in origins if one.is_valid],
+                links=[trace.Link(origin) for origin in origins if origin.is_valid],
                 start_time=started_at_ns,
             )
         except Exception as error:  # noqa: BLE001  # logged

@@ -64,9 +64,9 @@ def class_hooks(annotation: Annotation, converter: HookConverter) -> Hooks:
     if is_pydantic_model(owner):
         return _exact_class_hooks(owner, *model_hooks(owner, converter))
     fields = fields_of(annotation)
-    parts = {one.name: checked_hooks(one.type, converter, f".{one.name}") for one in fields}
+    parts = {field.name: checked_hooks(field.type, converter, f".{field.name}") for field in fields}
     # cattrs names its functions after the arguments; the fields have their types already
-    names = {each.__name__: each for each in getattr(owner, "__parameters__", ())}
+    names = {variable.__name__: variable for variable in getattr(owner, "__parameters__", ())}
     write_fields = make_dict_unstructure_fn_from_attrs(fields, owner, converter, names)
     read_fields = make_dict_structure_fn_from_attrs(fields, owner, converter, names)
     rebuilder = Rebuilder(owner, fields, parts) if has_custom_constructor(owner) else None
@@ -193,7 +193,7 @@ def _field(raw: _Field, hints: Mapping[str, object], arguments: Mapping[object, 
     annotation: Annotation = with_arguments(hints.get(raw.name, raw.type), arguments)
     missing = (attrs.NOTHING, dataclasses.MISSING)
     defaults = (raw.default, getattr(raw, "default_factory", dataclasses.MISSING))
-    is_required = all(any(default is each for each in missing) for default in defaults)
+    is_required = all(any(default is sentinel for sentinel in missing) for default in defaults)
     return attrs.field(
         type=annotation,
         alias=getattr(raw, "alias", None) or raw.name,
@@ -220,11 +220,11 @@ def union_hooks(arguments: tuple[Annotation, ...], converter: HookConverter) -> 
 
     The tag is the unqualified class name. It is looked up only among the union's members.
     """
-    others = [each for each in arguments if each is not type(None)]
+    others = [argument for argument in arguments if argument is not type(None)]
     if len(others) == 1:
         hooks = converter.hooks(others[0])
     else:
-        hooks = _tagged_hooks([_member(each, converter) for each in others])
+        hooks = _tagged_hooks([_member(other, converter) for other in others])
     return hooks if len(others) == len(arguments) else _optional_hooks(hooks, others[0])
 
 
@@ -268,7 +268,7 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
         raise unexpected(tag, expected)
 
     return Hooks(
-        write, read, lambda definitions: any_of(one.describe(definitions) for _, one in members)
+        write, read, lambda definitions: any_of(hooks.describe(definitions) for _, hooks in members)
     )
 
 
@@ -291,7 +291,7 @@ def _member(annotation: Annotation, converter: HookConverter) -> tuple[type, Hoo
         kind = dict
     # A class is written as a string if it has a TextFormat.
     if (has_fields(kind) or is_pydantic_model(kind)) and kind not in converter.scalar_types:
-        if has_fields(kind) and any(one.name == TAG for one in fields_of(unwrap(annotation))):
+        if has_fields(kind) and any(field.name == TAG for field in fields_of(unwrap(annotation))):
             raise ConversionError(
                 f"{kind.__name__}.{TAG} conflicts with the union's tag: rename the field"
             )

@@ -106,8 +106,8 @@ def _items_hooks(converter: HookConverter, kind: type[Any], item: Annotation) ->
     def read(raw: list[object], _: object) -> object:
         items: list[object] = []
         try:
-            for each in raw:
-                items.append(read_item(each, item))  # noqa: PERF401  # the length is the index
+            for raw_item in raw:
+                items.append(read_item(raw_item, item))  # noqa: PERF401  # the length is the index
         except ConversionError as error:
             error.at(f"[{len(items)}]")
             raise
@@ -129,20 +129,20 @@ def _written_items(results: Iterable[object]) -> list[object] | ConversionError:
 
 
 def _fixed_tuple_hooks(converter: HookConverter, items: tuple[Annotation, ...]) -> Hooks:
-    parts = [checked_hooks(each, converter, f"[{i}]") for i, each in enumerate(items)]
+    parts = [checked_hooks(item, converter, f"[{i}]") for i, item in enumerate(items)]
 
     def write(value: tuple[object, ...]) -> object:
         if len(value) != len(parts):
             return ConversionError(f"expected {len(parts)} items, got {len(value)}")
-        return _written_items([part.write(each) for part, each in zip(parts, value, strict=True)])
+        return _written_items([part.write(item) for part, item in zip(parts, value, strict=True)])
 
     def read(raw: list[object], _: object) -> object:
         if len(raw) != len(parts):
             raise ConversionError(f"expected {len(parts)} items, got {len(raw)}")
         row: list[object] = []
         try:
-            for part, annotation, each in zip(parts, items, raw, strict=True):
-                row.append(part.read(each, annotation))
+            for part, annotation, raw_item in zip(parts, items, raw, strict=True):
+                row.append(part.read(raw_item, annotation))
         except ConversionError as error:
             error.at(f"[{len(row)}]")
             raise
@@ -161,9 +161,9 @@ def _dict_hooks(converter: HookConverter, key: Annotation, item: Annotation) -> 
 
     def read(raw: dict[str, object], _: object) -> object:
         entries = {}
-        for name, each in raw.items():
+        for name, raw_item in raw.items():
             try:
-                entries[read_key(name, key)] = read_item(each, item)
+                entries[read_key(name, key)] = read_item(raw_item, item)
             except ConversionError as error:
                 error.at_key(name)
                 raise

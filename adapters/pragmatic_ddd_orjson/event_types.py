@@ -34,7 +34,7 @@ class MissingUpcastersError(EventTypeError):
         self.missing = missing
 
     def __str__(self) -> str:
-        names = (f"{one.__qualname__} from version {version}" for one, version in self.missing)
+        names = (f"{event.__qualname__} from version {version}" for event, version in self.missing)
         return f"missing upcasters: {', '.join(names)}"
 
 

@@ -216,7 +216,7 @@ def with_arguments(annotation: Annotation, arguments: Mapping[object, object]) -
     parameters = getattr(annotation, "__parameters__", ())
     if not parameters or isinstance(annotation, type):
         return annotation
-    return annotation[tuple(with_arguments(each, arguments) for each in parameters)]
+    return annotation[tuple(with_arguments(parameter, arguments) for parameter in parameters)]
 
 
 def type_hints(owner: type, *, include_extras: bool = False) -> dict[str, Annotation]:

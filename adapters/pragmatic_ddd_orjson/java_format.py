@@ -268,9 +268,9 @@ class JavaFormat(_JavaEvents):
     def _problems(self, cls: type[DomainEvent], serializer: IEventSerializer) -> list[str]:
         values = self._values(serializer)
         return super()._problems(cls, serializer) or [
-            f"field {one.name} has the Java name of a standard member: remove or rename it"
-            for one in _split(values.members(cls))[1]
-            if values.name_of(one.name) in self._metadata.values()
+            f"field {member.name} has the Java name of a standard member: remove or rename it"
+            for member in _split(values.members(cls))[1]
+            if values.name_of(member.name) in self._metadata.values()
         ]
 
     def _subscribers(
@@ -358,8 +358,8 @@ def _object(value: object, what: str) -> dict[str, Json]:
 
 def _split(members: Sequence[Member]) -> tuple[list[Member], list[Member]]:
     """Return the standard fields that Java has too, and the event's own fields."""
-    own = [one for one in members if one.name not in (*_EVENT_METADATA, "event_index")]
-    return [one for one in members if one.name in _EVENT_METADATA], own
+    own = [member for member in members if member.name not in (*_EVENT_METADATA, "event_index")]
+    return [member for member in members if member.name in _EVENT_METADATA], own
 
 
 def _zone(timezone: str | dt.tzinfo | None) -> dt.tzinfo | None:

@@ -44,7 +44,9 @@ _MAX_COMPARED_LENGTH = 100  # bounds the cache, whose keys come from messages
 
 def parse_fastjson(text: str) -> Json:
     """Parse JSON in which the keys of a ``Map<Integer, ...>`` have no quotes."""
-    return parse_json(_STRING_OR_BARE_KEY.sub(lambda it: f'"{it[1]}"' if it[1] else it[0], text))
+    return parse_json(
+        _STRING_OR_BARE_KEY.sub(lambda match: f'"{match[1]}"' if match[1] else match[0], text)
+    )
 
 
 @attrs.frozen
@@ -65,22 +67,26 @@ class JavaValues:
 
     def name_of(self, field: str) -> str:
         """Return the Java name of a field."""
-        return self.names.get(field) or _WORD_START.sub(lambda it: it[1].upper(), field.strip("_"))
+        return self.names.get(field) or _WORD_START.sub(
+            lambda match: match[1].upper(), field.strip("_")
+        )
 
     def problems(self, annotation: Annotation) -> Iterator[str]:
         """Describe what Java's format cannot represent in a type, at any depth."""
-        for each in self._types_in([annotation]):
-            if origin_of(each) in _UNIONS:
-                yield f"{each} needs a type tag, which Java's format does not have"
-            if isinstance(each, enum.Enum):
-                yield f"Literal[{each!r}] is not supported: annotate the field with the enum"
-            names = [self.name_of(one.name) for one in self.members(each)]
-            for name in sorted({one for one in names if names.count(one) > 1}):
-                yield f"two fields of {origin_of(each).__name__} have the Java name {name!r}"
+        for kind in self._types_in([annotation]):
+            if origin_of(kind) in _UNIONS:
+                yield f"{kind} needs a type tag, which Java's format does not have"
+            if isinstance(kind, enum.Enum):
+                yield f"Literal[{kind!r}] is not supported: annotate the field with the enum"
+            names = [self.name_of(member.name) for member in self.members(kind)]
+            for name in sorted({java_name for java_name in names if names.count(java_name) > 1}):
+                yield f"two fields of {origin_of(kind).__name__} have the Java name {name!r}"
 
     def unused_names(self, annotations: Iterable[Annotation]) -> list[str]:
         """Return the keys of ``names`` that match no field in these types."""
-        fields = {one.name for each in self._types_in(annotations) for one in self.members(each)}
+        fields = {
+            member.name for kind in self._types_in(annotations) for member in self.members(kind)
+        }
         return [name for name in self.names if name not in fields]
 
     def members(self, annotation: Annotation) -> Sequence[Member]:
@@ -131,9 +137,11 @@ class JavaValues:
     def write_members(self, raw: dict[str, Json], members: Sequence[Member]) -> dict[str, Json]:
         """Write the fields that are not ``None``."""
         return {
-            self.name_of(one.name): _at(f".{one.name}", self.write, raw[one.name], one.type)
-            for one in members
-            if raw.get(one.name) is not None
+            self.name_of(member.name): _at(
+                f".{member.name}", self.write, raw[member.name], member.type
+            )
+            for member in members
+            if raw.get(member.name) is not None
         }
 
     def _sources(
@@ -175,8 +183,8 @@ class JavaValues:
 
     def _types_in(self, annotations: Iterable[Annotation]) -> list[Annotation]:
         found = list(annotations)
-        for each in found:
-            parts = [one.type for one in self.members(each)] or typing.get_args(each)
+        for kind in found:
+            parts = [member.type for member in self.members(kind)] or typing.get_args(kind)
             found.extend(part for part in map(_required, parts) if part not in found)
         return found
 
@@ -190,7 +198,9 @@ class JavaValues:
             total = hours * 3600 + minutes * 60 + seconds
             return f"{'-' if total < 0 else ''}PT{abs(total):.6f}S"
         if kind is bytes and type(raw) is list:
-            return base64.b64encode(bytes(one + 256 if one < 0 else one for one in raw)).decode()
+            return base64.b64encode(
+                bytes(byte + 256 if byte < 0 else byte for byte in raw)
+            ).decode()
         return float(raw) if type(raw) is Decimal else _items(raw, kind, self.read)
 
     def _write_scalar(self, raw: Json, kind: Annotation) -> Json:
@@ -238,11 +248,16 @@ def _items(raw: Json, kind: Annotation, convert: _Convert) -> Json:
     if type(raw) is list:
         is_fixed = owner is tuple and Ellipsis not in arguments and len(arguments) == len(raw)
         kinds = arguments if is_fixed else [arguments[0] if arguments else Any] * len(raw)
-        return [_at(f"[{index}]", convert, one, kinds[index]) for index, one in enumerate(raw)]
+        return [
+            _at(f"[{index}]", convert, raw_item, kinds[index]) for index, raw_item in enumerate(raw)
+        ]
     if isinstance(raw, dict):
         key, item = arguments if owner is dict and arguments else (str, Any)
         key = Key(unwrap(key))
-        return {convert(name, key): _at("[...]", convert, one, item) for name, one in raw.items()}
+        return {
+            convert(name, key): _at("[...]", convert, raw_item, item)
+            for name, raw_item in raw.items()
+        }
     return raw
 
 
@@ -260,13 +275,13 @@ def _members(annotation: Annotation) -> Sequence[Member]:
     if is_pydantic_model(owner) or is_typed_dict(owner):
         return members_of(annotation)
     fields = fields_of(annotation) if has_fields(owner) and not _is_enum(owner) else ()
-    return [Member(one.name, one.type, one.default is attrs.NOTHING) for one in fields]
+    return [Member(field.name, field.type, field.default is attrs.NOTHING) for field in fields]
 
 
 def _required(annotation: Annotation) -> Annotation:
     """Return ``X`` for ``X | None``."""
     kind = unwrap(annotation)
-    others = [one for one in typing.get_args(kind) if one is not type(None)]
+    others = [argument for argument in typing.get_args(kind) if argument is not type(None)]
     return unwrap(others[0]) if origin_of(kind) in _UNIONS and len(others) == 1 else kind
 
 

@@ -161,7 +161,9 @@ def url_hooks(kind: Annotation) -> Hooks | None:
 
 
 def _member_hooks(members: list[Member], converter: HookConverter) -> Hooks:
-    parts = [(one, checked_hooks(one.type, converter, f".{one.name}")) for one in members]
+    parts = [
+        (member, checked_hooks(member.type, converter, f".{member.name}")) for member in members
+    ]
 
     def describe(definitions: Definitions) -> Schema:
         return object_schema(
@@ -276,7 +278,7 @@ def _schema_problem(model: Annotation, node: dict[str, Any]) -> str | None:
         )
     choices = [*node.get("members", ()), *node.get("expected", ())]
     if model.model_config.get("use_enum_values") and any(
-        isinstance(each, enum.Enum) for each in choices
+        isinstance(choice, enum.Enum) for choice in choices
     ):
         return (
             f"does not hold enum members, because {model.__name__} has use_enum_values=True: "

@@ -209,10 +209,10 @@ def _checked_zone(value: dt.datetime) -> dt.datetime:
     return value
 
 
-def _is_same_moment(one: dt.datetime, other: dt.datetime) -> bool:
+def _is_same_moment(moment: dt.datetime, other: dt.datetime) -> bool:
     """Compare local time and offset; ``==`` is false across zones in a repeated DST hour."""
-    has_same_offset = one.utcoffset() == other.utcoffset()
-    return has_same_offset and one.replace(tzinfo=None) == other.replace(tzinfo=None)
+    has_same_offset = moment.utcoffset() == other.utcoffset()
+    return has_same_offset and moment.replace(tzinfo=None) == other.replace(tzinfo=None)
 
 
 def _write_time(value: dt.time) -> str:
@@ -277,17 +277,19 @@ KEYS: dict[Any, Hooks] = {
 
 def enum_hooks(kind: type[enum.Enum], *, as_keys: bool = False) -> Hooks:
     """Return the hooks of an enum: members by their value, flags by their number."""
-    encoded: dict[tuple[type, object], object] = {(kind, each): _encoded(each) for each in kind}
+    encoded: dict[tuple[type, object], object] = {
+        (kind, member): _encoded(member) for member in kind
+    }
     if as_keys:
         if issubclass(kind, enum.Flag) or not all(type(e) in (str, int) for e in encoded.values()):
             raise ConversionError(f"{kind!r} cannot be a key in JSON")
-        encoded = {member: str(each) for member, each in encoded.items()}
+        encoded = {member: str(raw) for member, raw in encoded.items()}
     write, read, describe = (
         _flag_hooks(kind) if issubclass(kind, enum.Flag) else _choice_hooks(encoded, kind.__name__)
     )
 
     def describe_members(definitions: Definitions) -> Schema:
-        numbers = {one.name: one.value for one in kind if type(one.value) is int}
+        numbers = {member.name: member.value for member in kind if type(member.value) is int}
         return describe(definitions) | ({MEMBERS: numbers} if numbers else {})
 
     return Hooks(write, read, describe_members)
@@ -310,7 +312,7 @@ def _encoded(choice: object) -> object:
 
 
 def _choice_hooks(encoded: dict[tuple[type, object], object], name: str) -> Hooks:
-    choices = {(type(each), each): choice for (_, choice), each in encoded.items()}
+    choices = {(type(raw), raw): choice for (_, choice), raw in encoded.items()}
     if len(choices) < len(encoded):
         raise ConversionError(f"two values of {name} serialize to the same JSON")
 
@@ -327,8 +329,8 @@ def _choice_hooks(encoded: dict[tuple[type, object], object], name: str) -> Hook
             raise unexpected(raw, name) from None
 
     def describe(_: Definitions) -> Schema:
-        values = [each for kind, each in choices if kind in _JSON_TYPES]
-        kinds = {_JSON_TYPES[type(each)] for each in values}
+        values = [raw for kind, raw in choices if kind in _JSON_TYPES]
+        kinds = {_JSON_TYPES[type(raw)] for raw in values}
         return {"type": kinds.pop(), "enum": values} if len(kinds) == 1 else {"enum": values}
 
     return Hooks(write, read, describe)
@@ -354,7 +356,9 @@ def _flag_hooks(kind: type[enum.Flag]) -> Hooks:
 
     def describe(definitions: Definitions) -> Schema:
         schema = number.describe(definitions)
-        mask = functools.reduce(operator.or_, (one.value for one in kind.__members__.values()), 0)
+        mask = functools.reduce(
+            operator.or_, (member.value for member in kind.__members__.values()), 0
+        )
         try:
             kind(1 << mask.bit_length())  # an IntFlag accepts unknown bits
         except (TypeError, ValueError):

@@ -65,7 +65,7 @@ def object_schema(properties: Mapping[str, Schema], required: Iterable[str]) -> 
 
 def any_of(schemas: Iterable[Schema]) -> Schema:
     """Return the schema of a union, with nested unions flattened."""
-    return {"anyOf": [one for schema in schemas for one in schema.get("anyOf", [schema])]}
+    return {"anyOf": [variant for schema in schemas for variant in schema.get("anyOf", [schema])]}
 
 
 def merged(first: Schema, second: Schema) -> Schema:

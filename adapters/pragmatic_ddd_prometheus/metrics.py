@@ -107,12 +107,12 @@ class PrometheusMetrics(IEventMetrics):
     def sends_confirmed(self, confirmed: Sequence[Delivered], path: PublishPath) -> None:
         """Record the latency and the retries of sent outbox messages."""
         observe = self._instruments.latency.labels(path).observe
-        for one in confirmed:
-            stored_at = one.claimed.stored_at
+        for sent in confirmed:
+            stored_at = sent.claimed.stored_at
             if stored_at is not None and math.isfinite(stored_at):
-                observe(max(0.0, one.confirmed_at - stored_at))  # the database clock can step back
+                observe(max(0.0, sent.confirmed_at - stored_at))  # the database clock can step back
         # An outage adds only failures, and an expired lease only attempts.
-        retries = [max(one.claimed.failures, one.claimed.attempts) for one in confirmed]
+        retries = [max(sent.claimed.failures, sent.claimed.attempts) for sent in confirmed]
         for number, count in collections.Counter(retries).items():
             label = _RETRIES[number] if 0 <= number < len(_RETRIES) else _RETRIES[-1]
             self._instruments.by_retries.labels(label).inc(count)
@@ -159,11 +159,11 @@ class PrometheusMetrics(IEventMetrics):
         instruments, label = self._instruments, self._outbox
         instruments.timers_overdue.labels(label).set(timers.overdue)
         instruments.oldest_overdue_age.labels(label).set(timers.oldest_overdue_age.total_seconds())
-        for one in sagas:  # an omitted saga keeps its values, because a relay reports none
-            instruments.sagas.labels(label, one.name, "running").set(one.running)
-            instruments.sagas.labels(label, one.name, "waiting").set(one.waiting)
-            age = one.oldest_running_age.total_seconds()
-            instruments.oldest_saga_age.labels(label, one.name).set(age)
+        for saga in sagas:  # an omitted saga keeps its values, because a relay reports none
+            instruments.sagas.labels(label, saga.name, "running").set(saga.running)
+            instruments.sagas.labels(label, saga.name, "waiting").set(saga.waiting)
+            age = saga.oldest_running_age.total_seconds()
+            instruments.oldest_saga_age.labels(label, saga.name).set(age)
 
     def saga_event_ignored(self, saga: str, event_type: str, reason: IgnoreReason) -> None:
         """Count an event that reached no saga method."""

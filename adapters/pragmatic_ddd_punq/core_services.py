@@ -230,4 +230,4 @@ class _Registrations:
 
     def _scopes(self, service: type) -> list[punq.Scope]:
         context = self.container.registrations.build_context(service)
-        return [one.scope for one in context.all_registrations(service)]
+        return [registration.scope for registration in context.all_registrations(service)]

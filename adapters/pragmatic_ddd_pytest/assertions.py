@@ -36,8 +36,10 @@ def assert_events(
     __tracebackhide__ = True
     is_aggregate = isinstance(actual, AggregateRoot)
     if isinstance(actual, AggregateRoot):
-        items = [one for one in actual.triggered_events.mark() if not isinstance(one, TimerRequest)]
-        actual = [one if isinstance(one, DomainEvent) else one() for one in items]
+        items = [
+            item for item in actual.triggered_events.mark() if not isinstance(item, TimerRequest)
+        ]
+        actual = [item if isinstance(item, DomainEvent) else item() for item in items]
     found, wanted = _events("actual", actual), _events("expected", expected)
     ignored = dict(enumerate(map(_ignored_fields, wanted)))
     unexpected = _IGNORED | {"operation_code"}
@@ -65,9 +67,11 @@ class _Content:
     @classmethod
     def of(cls, event: DomainEvent, ignored: Collection[str]) -> "_Content":
         kind: Any = type(event)
-        fields = [one for one in attrs.fields(kind) if one.eq and one.name not in ignored]
-        values = {one.name: getattr(event, one.name) for one in fields}
-        keys = values | {one.name: one.eq_key(values[one.name]) for one in fields if one.eq_key}
+        fields = [field for field in attrs.fields(kind) if field.eq and field.name not in ignored]
+        values = {field.name: getattr(event, field.name) for field in fields}
+        keys = values | {
+            field.name: field.eq_key(values[field.name]) for field in fields if field.eq_key
+        }
         return cls(kind, keys, values)
 
     def lines(self) -> list[str]:
@@ -90,7 +94,9 @@ def _ignored_fields(expected: DomainEvent) -> frozenset[str]:
 def _events(name: str, given: object) -> list[DomainEvent]:
     is_collection = isinstance(given, Iterable) and not isinstance(given, str)
     events: list[Any] = list(given) if is_collection else [given]  # type: ignore[call-overload]
-    if wrong := [one for one in events if not is_collection or not isinstance(one, DomainEvent)]:
+    if wrong := [
+        event for event in events if not is_collection or not isinstance(event, DomainEvent)
+    ]:
         raise TypeError(
             f"{name} must be a list of events, such as [OrderPaid(aggregate_id=...)], got "
             f"{'the item ' if is_collection else ''}{safe_repr(wrong[0])}"
@@ -99,7 +105,9 @@ def _events(name: str, given: object) -> list[DomainEvent]:
 
 
 def _diff(expected: list[_Content], actual: list[_Content]) -> list[str]:
-    left, right = ([line for one in side for line in one.lines()] for side in (expected, actual))
+    left, right = (
+        [line for event in side for line in event.lines()] for side in (expected, actual)
+    )
     lines = []
     matcher = difflib.SequenceMatcher(None, left, right, autojunk=False)
     for tag, start, end, other_start, other_end in matcher.get_opcodes():

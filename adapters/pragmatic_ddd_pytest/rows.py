@@ -93,7 +93,7 @@ class RecordedRows:
     ) -> list[StoredMessage]:
         """Insert and record messages, in place of the store's inserter."""
         stored = self._inserter.store(connection, messages, reservation, mode)
-        self._inserted.update({one.id: one for one in stored})
+        self._inserted.update({row.id: row for row in stored})
         return stored
 
     def committed(self) -> list[StoredMessage]:
@@ -106,11 +106,11 @@ class RecordedRows:
         query = sa.select(ids).where(ids >= min(self._inserted)).order_by(ids)
         with self.transaction(read_only(self.outbox_store.engine)) as connection:
             found = connection.scalars(query).all()
-        return [self._inserted[one] for one in found if one in self._inserted]
+        return [self._inserted[row_id] for row_id in found if row_id in self._inserted]
 
     def pending(self) -> list[StoredMessage]:
         """Return the committed rows that are not delivered yet."""
-        return [one for one in self.committed() if one.message.message_id not in self._sent]
+        return [row for row in self.committed() if row.message.message_id not in self._sent]
 
     def mark_sent(self, row: StoredMessage) -> None:
         """Record that a row was delivered."""
@@ -166,8 +166,8 @@ class RecordedRows:
     def _delete_pending(self) -> None:
         """Keep undelivered rows from a later test that runs a real relay."""
         store = self.outbox_store
-        ids = [one.message.message_id for one in self._inserted.values()]
-        ids = [one for one in ids if one not in self._sent]
+        ids = [row.message.message_id for row in self._inserted.values()]
+        ids = [message_id for message_id in ids if message_id not in self._sent]
         if ids and not store.has_single_connection:
             self.clean_up([sa.delete(store.table).where(store.table.c.message_id.in_(ids))])
 

@@ -163,12 +163,20 @@ class OutboxTester:
     @property
     def retries(self) -> list[FailedAttempt]:
         """All attempts of durable subscribers that have led to a retry, in order."""
-        return [one for one in self._durable_for("retries").failures if one.retry_in is not None]
+        return [
+            failure
+            for failure in self._durable_for("retries").failures
+            if failure.retry_in is not None
+        ]
 
     @property
     def dead_letters(self) -> list[FailedAttempt]:
         """The last attempt at each event that a durable subscriber has dead-lettered, in order."""
-        return [one for one in self._durable_for("dead_letters").failures if one.retry_in is None]
+        return [
+            failure
+            for failure in self._durable_for("dead_letters").failures
+            if failure.retry_in is None
+        ]
 
     def committed(self) -> list[DomainEvent]:
         """Return the committed events in order, whether or not they were delivered."""
@@ -434,8 +442,13 @@ class OutboxTester:
         return self._durable
 
     def _check_can_block(self, method: str) -> None:
-        functions = [(one.handler, one.condition) for one in self._subscriptions.declared]
-        if any(is_async(one) for pair in functions for one in pair if one is not None):
+        functions = [
+            (subscription.handler, subscription.condition)
+            for subscription in self._subscriptions.declared
+        ]
+        if any(
+            is_async(function) for pair in functions for function in pair if function is not None
+        ):
             _check_not_on_loop(method)
 
     def _run(self, method: str, work: Callable[[], T]) -> T:
@@ -537,7 +550,7 @@ class OutboxTester:
             raise ValueError("headers apply to the events that are passed with them: pass one")
         if not raise_errors:
             self._durable_for("raise_errors=False")
-        received = [self._received(one, headers) for one in events]
+        received = [self._received(event, headers) for event in events]
         if self._is_broker_down:
             if received:
                 raise RuntimeError("no event can arrive during an outage: deliver it afterwards")
@@ -575,7 +588,7 @@ class OutboxTester:
 
     def _groups(self, items: Sequence[T]) -> list[Sequence[T]]:
         """Return what arrives together. Durable subscribers get everything, to form batches."""
-        return [items] if items and self._durable else [[one] for one in items]
+        return [items] if items and self._durable else [[item] for item in items]
 
     def _drain(self, dispatcher: Dispatcher | DurableDeliveries) -> None:
         __tracebackhide__ = True

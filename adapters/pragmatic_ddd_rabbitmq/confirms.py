@@ -145,17 +145,17 @@ class Confirms:
 
     def oldest_sent_at(self) -> float:
         """Return when the oldest in-flight message was sent, or infinity if there is none."""
-        return next((each.sent_at for each in self._in_flight.values()), math.inf)
+        return next((publication.sent_at for publication in self._in_flight.values()), math.inf)
 
     def acked(self, tag: int, multiple: bool) -> None:  # noqa: FBT001  # called by py-amqp
         """Handle ``basic.ack``."""
-        for each in self._up_to(tag) if multiple else (tag,):
-            self._settle(each, is_confirmed=True)
+        for acked_tag in self._up_to(tag) if multiple else (tag,):
+            self._settle(acked_tag, is_confirmed=True)
 
     def nacked(self, tag: int, multiple: bool) -> None:  # noqa: FBT001  # called by py-amqp
         """Handle ``basic.nack``."""
-        for each in self._up_to(tag) if multiple else (tag,):
-            self._settle(each, is_confirmed=False)
+        for nacked_tag in self._up_to(tag) if multiple else (tag,):
+            self._settle(nacked_tag, is_confirmed=False)
 
     def returned(self, identity: Identity, reason: str) -> None:
         """Handle ``basic.return``."""
@@ -170,7 +170,7 @@ class Confirms:
 
     def _up_to(self, tag: int) -> list[int]:
         """Return the in-flight tags up to and including ``tag``, in order."""
-        return list(itertools.takewhile(lambda each: each <= tag, self._in_flight))
+        return list(itertools.takewhile(lambda sent_tag: sent_tag <= tag, self._in_flight))
 
     def _settle(self, tag: int, *, is_confirmed: bool) -> None:
         publication = self._in_flight.pop(tag, None)

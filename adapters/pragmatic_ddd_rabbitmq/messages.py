@@ -317,7 +317,9 @@ def as_foreign(message: ReceivedMessage) -> ForeignMessage:
         id=message.message_id,
         key=message.routing_key,
         headers={
-            name: text_of(it) for name, it in message.headers.items() if not name.startswith(added)
+            name: text_of(value)
+            for name, value in message.headers.items()
+            if not name.startswith(added)
         },
     )
     return restored(foreign, message.attributes)

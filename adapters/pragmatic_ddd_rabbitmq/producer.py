@@ -213,7 +213,7 @@ class ConfirmingPublisher:
             if not self._shared.mark_closed():
                 return
             mine = threading.get_ident()
-            while any(each != mine for each in self._calls) and time.monotonic() < deadline:
+            while any(caller != mine for caller in self._calls) and time.monotonic() < deadline:
                 self._changed.wait(max(0.0, deadline - time.monotonic()))
             link = self._shared.detach()
             if link is not None:
@@ -260,7 +260,7 @@ class ConfirmingPublisher:
             finally:
                 link.poll()
         unsent = messages[len(publications) :]
-        return [*publications, *(Publication(each, each.identity) for each in unsent)]
+        return [*publications, *(Publication(message, message.identity) for message in unsent)]
 
     def _await(self, link: PublishingLink, call: Call, deadline: float) -> None:
         """Wait until all results have arrived, the deadline passes, or the connection is lost."""
@@ -302,23 +302,31 @@ class ConfirmingPublisher:
         self, link: PublishingLink, publications: Sequence[Publication], deadline: float
     ) -> list[SendResult]:
         with self._changed:
-            unconfirmed = [each for each in publications if each.result is None]
+            unconfirmed = [
+                publication for publication in publications if publication.result is None
+            ]
             if not unconfirmed:
-                return [each.result for each in publications if each.result is not None]
+                return [
+                    publication.result
+                    for publication in publications
+                    if publication.result is not None
+                ]
             failure = link.link.failure
             if failure is None:
                 link.record_timeout(unconfirmed)
                 timed_out = self._timeout_error(link)
-                return [each.result or timed_out for each in publications]
+                return [publication.result or timed_out for publication in publications]
             # The only in-flight message may be another thread's, if these were never sent.
-            is_culprit = all(link.is_only_in_flight(each) for each in unconfirmed)
+            is_culprit = all(link.is_only_in_flight(publication) for publication in unconfirmed)
         if not failure.is_rejection:
             lost = NotConnectedError(f"{failure}; it may have been delivered")
-            return [each.result or lost for each in publications]
+            return [publication.result or lost for publication in publications]
         if is_culprit:
-            return [each.result or rejection(failure) for each in publications]
-        results = iter(self._individual.publish([each.message for each in unconfirmed], deadline))
-        return [each.result or next(results) for each in publications]
+            return [publication.result or rejection(failure) for publication in publications]
+        results = iter(
+            self._individual.publish([publication.message for publication in unconfirmed], deadline)
+        )
+        return [publication.result or next(results) for publication in publications]
 
     def _timeout_error(self, link: PublishingLink) -> SendError:
         reason = link.link.blocked_reason

@@ -76,7 +76,7 @@ class QueueSnapshot:
         self._lock()
         is_limited = self._may_be_limited()
         self._receive_all(check_renewal=is_limited)
-        if is_limited and any(one.message.returns >= _RENEW_AT_RETURNS for one in self.messages):
+        if is_limited and any(held.message.returns >= _RENEW_AT_RETURNS for held in self.messages):
             self._renew()
             self._receive_all(check_renewal=False)
 

@@ -308,10 +308,10 @@ class FrameTransport:
         self.wake()
         closed, self._socket = self._socket, None
         wake_up, self._wake_up = self._wake_up, None
-        for each in (closed, *(wake_up or ())):
-            if each is not None:
+        for endpoint in (closed, *(wake_up or ())):
+            if endpoint is not None:
                 with contextlib.suppress(OSError):
-                    each.close()
+                    endpoint.close()
 
 
 def readable(payload: bytes) -> bytes | None:

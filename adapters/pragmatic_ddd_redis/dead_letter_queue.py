@@ -111,7 +111,7 @@ class RedisDeadLetterQueue:
         ]
         for stream in set(streams):
             self._check_consumed(connections, stream)
-        commands = [self._copy(one, to) for (one, _), to in zip(batch, streams, strict=True)]
+        commands = [self._copy(letter, to) for (letter, _), to in zip(batch, streams, strict=True)]
         confirmation = self.config.confirmation
         if confirmation.command is None:
             replies = connections.exchange(commands)
@@ -133,9 +133,9 @@ class RedisDeadLetterQueue:
         topic, count = topic_of(stream), self.config.partitions
         others = [topic if count > 1 else f"{topic}:0", f"{topic}:{count}"]
         streams = [*streams_of(topic, count), *others]
-        owners = connections.exchange([("GET", lease_key(self.group, one)) for one in streams])
-        leased = {one for one, owner in zip(streams, owners, strict=True) if checked(owner)}
-        read = leased or {one for one in (stream, *others) if self._has_group(connections, one)}
+        owners = connections.exchange([("GET", lease_key(self.group, name)) for name in streams])
+        leased = {name for name, owner in zip(streams, owners, strict=True) if checked(owner)}
+        read = leased or {name for name in (stream, *others) if self._has_group(connections, name)}
         if stream not in read or not read.isdisjoint(others):
             raise CommandError(
                 f"group {self.group} does not read stream {stream}, or has used another number of "

@@ -149,7 +149,7 @@ def _settings(exchange: Exchange, profile: str) -> bytes:
     """Return the ``INFO`` output. It is optional for the ``memory`` profile."""
     replies = exchange([("INFO", section) for section in _SECTIONS])
     try:
-        return b"".join(each for each in map(checked, replies) if isinstance(each, bytes))
+        return b"".join(reply for reply in map(checked, replies) if isinstance(reply, bytes))
     except CommandError as error:
         if profile == MEMORY:
             return b""

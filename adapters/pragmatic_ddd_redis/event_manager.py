@@ -106,7 +106,7 @@ class RedisStreamsEventManager(ConfiguredEventManager):
 
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
         """Publish a pipelined batch; see ``IPipelinedEventPublisher``."""
-        return [result for (result,) in self._publish_runs([(one,) for one in messages])]
+        return [result for (result,) in self._publish_runs([(message,) for message in messages])]
 
     @property
     def publishes_runs(self) -> bool:

@@ -75,9 +75,9 @@ class _Run:
         if len(additions) == 1:
             return additions[0].command
         command: list[bytes | str | int] = ["EVAL", scripts.ADD_RUN, len(additions)]
-        command += [each.stream for each in additions]
-        for each in additions:
-            arguments = each.command[2:]
+        command += [addition.stream for addition in additions]
+        for addition in additions:
+            arguments = addition.command[2:]
             command += (len(arguments), *arguments)
         return command
 
@@ -93,13 +93,13 @@ class _Run:
                 self.fail(reply)
             return
         ids = reply if is_script and isinstance(reply, list) else [reply]
-        for each, entry_id in zip(self.additions, ids, strict=False):
+        for addition, entry_id in zip(self.additions, ids, strict=False):
             if shortfall is not None or not isinstance(entry_id, bytes):
                 reason = shortfall or f"expected an entry id, got {entry_id!r}"
-                message, topic = each.outgoing.message, each.outgoing.topic
+                message, topic = addition.outgoing.message, addition.outgoing.topic
                 self.results.append(EventUnconfirmedError(message.message_id, topic, reason))
                 return
-            self.results.append(Receipt(f"{entry_id.decode()} on {each.stream}"))
+            self.results.append(Receipt(f"{entry_id.decode()} on {addition.stream}"))
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -144,11 +144,11 @@ class StreamPublisher:
             except RejectedMessageError as error:
                 yield _Run([], [translated(error, first.message.message_id, first.topic)])
                 continue
-            for one in successors:
-                if len(one.message.payload) >= spare_bytes:
+            for successor in successors:
+                if len(successor.message.payload) >= spare_bytes:
                     break
                 try:
-                    additions.append(self._addition(one))
+                    additions.append(self._addition(successor))
                 except RejectedMessageError:  # reported when it is the first of a run
                     break
                 spare_bytes -= additions[-1].size_bytes
@@ -227,7 +227,7 @@ def _pipelines(runs: Iterable[_Run]) -> Iterator[list[_Run]]:
     pipeline: list[_Run] = []
     size = 0
     for run in runs:
-        added = sum(each.size_bytes for each in run.additions)
+        added = sum(addition.size_bytes for addition in run.additions)
         if pipeline and size + added > _PIPELINE_BYTES:
             yield pipeline
             pipeline, size = [], 0

@@ -237,7 +237,7 @@ class StreamReader:
 
     def acknowledge(self, *entries: StreamEntry) -> None:
         """Acknowledge entries, even if the lease has been lost."""
-        self.connections.execute("XACK", self.stream, self.group, *(one.id for one in entries))
+        self.connections.execute("XACK", self.stream, self.group, *(entry.id for entry in entries))
         self._last_acknowledged = entries[-1].id
 
     def _beginning(self) -> str | bytes:

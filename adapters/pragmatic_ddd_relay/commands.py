@@ -57,7 +57,7 @@ def failed(outbox: IOutboxOperations, *, limit: int, after_id: int) -> CommandOu
         remarks = ["no dead letters" if after_id == 0 else f"no dead letters after id {after_id}"]
     elif len(entries) == limit:
         remarks = [f"there may be more: --after-id {entries[-1].id}"]
-    return CommandOutput(lines=[_columns(one) for one in entries], remarks=remarks)
+    return CommandOutput(lines=[_columns(entry) for entry in entries], remarks=remarks)
 
 
 def replay(
@@ -103,13 +103,13 @@ def _change(
     template: str,
 ) -> CommandOutput:
     ids = list(dict.fromkeys(message_ids))
-    before = {one: outbox.find(one) for one in ids}
+    before = {message_id: outbox.find(message_id) for message_id in ids}
     changed = change(ids)
     return CommandOutput(
         lines=[template.format(f"{changed} of {len(ids)}")],
         remarks=[
-            f"{log_safe(one)}: ignored, {_state(entry)}"
-            for one, entry in before.items()
+            f"{log_safe(message_id)}: ignored, {_state(entry)}"
+            for message_id, entry in before.items()
             if entry is None or entry.status not in states
         ],
         is_complete=changed == len(ids),

@@ -140,7 +140,7 @@ class Batch:
         id_property = b"UNIQ_KEY\x01" + self._id_prefix.encode() + b"%04X\x02"
         is_plain = self.is_single and (self.topic_type != "NORMAL" or self.runs[0].is_delayed)
         parts: list[bytes] = []
-        for index, (body, known) in enumerate(one for run in self.runs for one in run.entries):
+        for index, (body, known) in enumerate(entry for run in self.runs for entry in run.entries):
             properties = known + id_property % index
             if is_plain:
                 return send_fields(self.topic, self.queue, properties.decode() + _WAIT, group), body

@@ -363,7 +363,7 @@ class ConsumerAccess:
                 obstacle = "a topic has no route"
                 continue
             unreachable.update(route.down)
-            for broker in (each for each in route.masters if each.name not in unreachable):
+            for broker in (master for master in route.masters if master.name not in unreachable):
                 try:
                     results.append(self._denial(client, broker, topic))
                 except RemotingError as error:

@@ -159,7 +159,9 @@ class RocketMqEventManager(ConfiguredEventManager):
         connections but never responds can add up to 37 s. Java's format, with several
         messages per event, doubles it.
         """
-        return self._longest_send * (1 + any(one.needs_rocketmq for one in self.formats.values()))
+        return self._longest_send * (
+            1 + any(format_.needs_rocketmq for format_ in self.formats.values())
+        )
 
     @property
     def _longest_send(self) -> dt.timedelta:
@@ -172,7 +174,7 @@ class RocketMqEventManager(ConfiguredEventManager):
     @property
     def publishes_runs(self) -> bool:
         """Whether the built-in sender is used. With ``sender = auto``, ``start`` decides that."""
-        if any(one.needs_rocketmq for one in self.formats.values()):
+        if any(format_.needs_rocketmq for format_ in self.formats.values()):
             return False  # a batch has one message per event
         return requires_builtin(self.config) or isinstance(self._producer, BuiltinSender)
 
@@ -219,10 +221,10 @@ class RocketMqEventManager(ConfiguredEventManager):
         for (index, messages), own in zip(valid.items(), responses, strict=True):
             topic, first_id = messages[0].topic, runs[index][0].message_id
             results[index] = [
-                receipt_of(one, topic)
-                if isinstance(one, SendReceipt)
-                else translated(one, first_id, topic)
-                for one in own
+                receipt_of(response, topic)
+                if isinstance(response, SendReceipt)
+                else translated(response, first_id, topic)
+                for response in own
             ]
         return results
 

@@ -126,7 +126,10 @@ class _Session:
         deadline: float,
     ) -> "_Exchange | NotSentError":
         """Return the call's exchange with a broker, or the reason not to send it this topic."""
-        broker = next((one for one in route.masters if one.name == name and one.write_queues), None)
+        broker = next(
+            (master for master in route.masters if master.name == name and master.write_queues),
+            None,
+        )
         if broker is None:
             self.routes.refresh(topic)
             return self._unwritable(topic, route, name)
@@ -202,7 +205,7 @@ class _Exchange:
         if self._has_confirmed:
             self.session.health.record_confirmation(name)
         self._report(interrupted)
-        has_failed = any(not isinstance(one, RejectedMessageError) for _, one in self._failures)
+        has_failed = any(not isinstance(error, RejectedMessageError) for _, error in self._failures)
         if (interrupted or (has_failed and not self._has_confirmed)) and is_late:
             self.session.stalled[name] = -math.inf
         else:

@@ -89,13 +89,13 @@ class GrpcSource:
         return message.raw.is_leased()
 
     def acknowledge(self, messages: Sequence[InboundMessage[HeldMessage]]) -> None:
-        self._leases.acknowledge([each.raw for each in messages])
+        self._leases.acknowledge([message.raw for message in messages])
 
     def release(self, messages: Sequence[InboundMessage[HeldMessage]]) -> None:
         if self._lanes.is_open:
-            self._leases.release([each.raw for each in messages])
+            self._leases.release([message.raw for message in messages])
         else:  # not yet, or this process's last polls would receive them again
-            self._to_release += [each.raw for each in messages]
+            self._to_release += [message.raw for message in messages]
 
     def dead_letter(self, message: InboundMessage[HeldMessage], failure: Failure) -> None:
         self.write_dead_letter(message.raw.message, failure)
@@ -113,7 +113,9 @@ class GrpcSource:
                 self._collect()
             self._poller.cancel()
             self._leases.flush()  # a renewal must not arrive after the release
-            self._leases.release([*self._to_release, *(one.raw for one in self._lanes.revoke())])
+            self._leases.release(
+                [*self._to_release, *(message.raw for message in self._lanes.revoke())]
+            )
             self._leases.flush()
         finally:
             self.receiver.close()
@@ -130,12 +132,12 @@ class GrpcSource:
                 self._revoke([queue])
         for batch in self._poller.responses():
             # The proxy delivers a queue again only if its earlier messages are no longer leased.
-            self._revoke({each.message.queue for each in batch.messages})
+            self._revoke({held.message.queue for held in batch.messages})
             self._leases.add(batch.messages, since=batch.arrived_at)
-            self._lanes.add([inbound(each.message, each) for each in batch.messages])
+            self._lanes.add([inbound(held.message, held) for held in batch.messages])
 
     def _revoke(self, queues: Collection[QueueName]) -> None:
-        self._leases.forget([each.raw for each in self._lanes.revoke(queues)])
+        self._leases.forget([message.raw for message in self._lanes.revoke(queues)])
 
     def _is_ordered(self) -> bool:
         """Return whether the proxy has confirmed that the group is orderly; raise if it is not."""

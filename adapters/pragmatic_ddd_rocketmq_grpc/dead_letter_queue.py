@@ -68,7 +68,7 @@ class RocketMqGrpcDeadLetterQueue(RemotingDeadLetterQueue[OutgoingMessage]):
 
         def send(copies: Sequence[OutgoingMessage]) -> list[Exception | None]:
             results = producer.send_many(copies)
-            return [each if isinstance(each, Exception) else None for each in results]
+            return [result if isinstance(result, Exception) else None for result in results]
 
         producer.start()
         try:

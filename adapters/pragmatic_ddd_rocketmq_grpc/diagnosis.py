@@ -82,7 +82,7 @@ def _check_type(
         yield MissingResource.of("topics", Problem(problem, fix))
         return
     name_of = connection.library.protocol.MessageType.Name
-    found = {name_of(each) for queue in queues for each in queue.accept_message_types}
+    found = {name_of(kind) for queue in queues for kind in queue.accept_message_types}
     if needed not in found and not (needed == "NORMAL" and "FIFO" in found):
         # Without the counts, the command would reset them to 8 and move aggregates.
         count = max(queue.id for queue in queues) + 1
@@ -93,7 +93,11 @@ def _check_type(
 def _check_spread(connection: Connection, topic: str, queues: Sequence[Any]) -> Iterator[Finding]:
     permission = connection.library.protocol.Permission
     writable = (permission.WRITE, permission.READ_WRITE)
-    names = (one.broker.name for one in queues if one.permission in writable and not one.broker.id)
+    names = (
+        queue.broker.name
+        for queue in queues
+        if queue.permission in writable and not queue.broker.id
+    )
     counts = Counter(sorted(names))
     if len(counts) > 1:
         yield Finding(

@@ -145,17 +145,17 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
         """Publish messages of different aggregates; see ``IPipelinedEventPublisher``."""
         prepared = [self._prepared(message) for message in messages]
-        sent = [one for each in prepared if isinstance(each, list) for one in each]
+        sent = [copy for copies in prepared if isinstance(copies, list) for copy in copies]
         producer = self._producer
         results = iter([] if producer is None else producer.send_many(sent))
         outcomes: list[Receipt | Exception] = []
-        for message, each in zip(messages, prepared, strict=True):
-            if isinstance(each, EventPublishError):
-                outcomes.append(each)
+        for message, copies in zip(messages, prepared, strict=True):
+            if isinstance(copies, EventPublishError):
+                outcomes.append(copies)
             elif producer is None:
-                outcomes.append(self._unavailable(message, each[0].topic))
+                outcomes.append(self._unavailable(message, copies[0].topic))
             else:
-                outcomes.append(_outcome([next(results) for _ in each], message, each[0].topic))
+                outcomes.append(_outcome([next(results) for _ in copies], message, copies[0].topic))
         return outcomes
 
     def check_health(self) -> ComponentHealth:
@@ -291,9 +291,11 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
     def _with_delay_topic(self, topics: Sequence[str]) -> list[str]:
         """Add the delay topic if a subscriber uses it, or may have before it became durable."""
         group = self.config.consumer_group
-        subscribers = (each for found in self.subscribers().values() for each in found)
+        subscribers = (subscriber for found in self.subscribers().values() for subscriber in found)
         is_durable = self._intake is not None
-        is_delayed = any(is_durable or each.delivery is Delivery.DELAYED for each in subscribers)
+        is_delayed = any(
+            is_durable or subscriber.delivery is Delivery.DELAYED for subscriber in subscribers
+        )
         if group is None or not is_delayed or not self.config.delay:
             return list(topics)
         return [*topics, self.config.delay_topic_of(group)]
@@ -420,5 +422,5 @@ def _confirmed(results: Sequence[SendReceipt | SendError], topic: str) -> Receip
     for result in results:
         if not isinstance(result, SendReceipt):
             raise result
-    receipt = next(one for one in results if isinstance(one, SendReceipt))
+    receipt = next(result for result in results if isinstance(result, SendReceipt))
     return Receipt(f"{receipt.message_id} at offset {receipt.queue_offset} on {topic}")

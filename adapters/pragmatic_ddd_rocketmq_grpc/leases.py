@@ -78,15 +78,15 @@ class Leases:
         now, invisible = time.monotonic(), self.receiver.invisible_time
         soon = now + invisible.total_seconds() / 2
         with self._lock:
-            expired = {each for each in self._held if each.lease_until <= now}
+            expired = {held for held in self._held if held.lease_until <= now}
             self._held -= expired
-            due = [each for each in self._held - self._renewing if each.lease_until <= soon]
+            due = [held for held in self._held - self._renewing if held.lease_until <= soon]
             self._renewing.update(due)
         on_renewed = functools.partial(self._on_renewed, self._lease_until(now))
         for message in due:
             self._track(self.receiver.extend(message, invisible), message, on_renewed)
         self.acknowledge([self._to_acknowledge.popleft() for _ in range(len(self._to_acknowledge))])
-        return {each.message.queue for each in expired}
+        return {held.message.queue for held in expired}
 
     def flush(self) -> None:
         """Wait up to ``RESPONSE_TIMEOUT`` for the requests in flight."""

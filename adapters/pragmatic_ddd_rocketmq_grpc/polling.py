@@ -51,7 +51,7 @@ class _Poll:
         if self.is_failing:
             _logger.info("resumed receiving %s", self)
         self.failures = 0
-        if any(each.deliveries > 1 for each in batch.messages):
+        if any(held.deliveries > 1 for held in batch.messages):
             self.batch_size = 1
         elif batch.messages:
             self.batch_size = min(self.batch_size * 2, _MAX_BATCH)

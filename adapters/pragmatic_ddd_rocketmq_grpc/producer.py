@@ -233,9 +233,9 @@ class Producer:
         timeout = self.connection.timeout
         deadline = time.monotonic() + (longest_call(timeout) - _MARGIN).total_seconds()
         addressed = self._addressed(messages, deadline - timeout.total_seconds())
-        sends = [each for each in addressed if isinstance(each, Send)]
+        sends = [send for send in addressed if isinstance(send, Send)]
         results = iter(self._send_all(sends, deadline))
-        return [next(results) if isinstance(each, Send) else each for each in addressed]
+        return [next(results) if isinstance(send, Send) else send for send in addressed]
 
     def check(self, topics: Sequence[str]) -> None:
         """Raise a ``SendError`` unless the proxy responds and has these topics."""

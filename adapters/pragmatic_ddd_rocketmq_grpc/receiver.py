@@ -195,8 +195,8 @@ class ConsumerCalls:
         entry.message_id = message.message.message_id
         entry.receipt_handle = message.receipt_handle
         response = await self._call(client, message, "AckMessage", request)
-        for each in (response.status, *(entry.status for entry in response.entries)):
-            self._check(each)
+        for status in (response.status, *(entry.status for entry in response.entries)):
+            self._check(status)
 
     async def extend(self, client: Any, message: HeldMessage, by: dt.timedelta) -> None:  # noqa: ANN401
         """Set the invisible time and update the receipt handle, or raise ``ReceivingError``."""

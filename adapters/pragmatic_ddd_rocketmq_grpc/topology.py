@@ -70,7 +70,9 @@ class Routes:
     def is_fifo(self, topic: str) -> bool:
         """Return whether a topic that ``address`` has resolved accepts message groups."""
         fifo = self.connection.library.protocol.MessageType.FIFO
-        return any(fifo in one.accept_message_types for one in _queues(self._selectors[topic][0]))
+        return any(
+            fifo in queue.accept_message_types for queue in _queues(self._selectors[topic][0])
+        )
 
     def readable(self, topic: str) -> Mapping[str, Any]:
         """Return one readable queue per broker of a topic, or raise a ``SendError``."""
@@ -97,7 +99,9 @@ class Routes:
         known = self._selectors.get(topic)
         if known is not None and known[0] is route:
             return known[1]
-        queues = [each for each in _queues(route) if each.is_writable() and each.is_master_broker()]
+        queues = [
+            queue for queue in _queues(route) if queue.is_writable() and queue.is_master_broker()
+        ]
         if not queues:
             raise NoRouteError(f"topic {topic} has no writable queue")
         self._record_brokers(topic, queues)
@@ -106,7 +110,7 @@ class Routes:
         return selector
 
     def _record_brokers(self, topic: str, queues: Sequence[Any]) -> None:
-        located = [(each.endpoints, each.message_queue0().broker.name) for each in queues]
+        located = [(queue.endpoints, queue.message_queue0().broker.name) for queue in queues]
         for address in {address for address, _ in located}:
             self._brokers[topic, address] = sorted(name for at, name in located if at == address)
         counts = Counter(sorted(name for _, name in located))

@@ -107,7 +107,7 @@ class RemotingDeadLetterQueue(ABC, Generic[MessageT]):
         """Merge the queues by time, because an aggregate moves if their number changes."""
         queues = queues_of(self._client(), self.group + wire.DEAD_LETTER_SUFFIX)
         found = [_unresolved(queue, queue.offsets()) for queue in queues]
-        for message, queue in heapq.merge(*found, key=lambda each: each[0].stored_at_ms):
+        for message, queue in heapq.merge(*found, key=lambda pair: pair[0].stored_at_ms):
             yield self._checked(_letter(queue, message)), queue
 
     def _checked(self, letter: ConsumerDeadLetter) -> ConsumerDeadLetter:

@@ -89,7 +89,9 @@ class ClusterCheck:
                 findings += self._check_broker(broker)
             except RemotingError as error:
                 findings.append(_error("broker", str(error), self._unreachable_advice))
-        if not any(one.check == "broker" and one.severity is Severity.ERROR for one in findings):
+        if not any(
+            finding.check == "broker" and finding.severity is Severity.ERROR for finding in findings
+        ):
             findings += self._check_publishing(routes)
             findings += self._check_native_client(routes)
             findings += self._check_start_positions(working)
@@ -109,9 +111,9 @@ class ClusterCheck:
         """Return a client of those that work, the others' errors, and whether any is a proxy."""
         working, problems, has_proxy = [], [], False
         for address in self.client.name_servers.addresses:
-            one = attrs.evolve(self.client, name_servers=NameServers((address,)))
+            probe = attrs.evolve(self.client, name_servers=NameServers((address,)))
             try:
-                has_proxy |= not one.broker_addresses()
+                has_proxy |= not probe.broker_addresses()
                 working.append(address)
             except RemotingError as error:
                 problems.append(str(error))
@@ -146,7 +148,9 @@ class ClusterCheck:
     def _check_native_client(self, routes: Mapping[str, Route | None]) -> Iterator[Finding]:
         if self.uses_proxy or not self._asks_proxy:
             return
-        known = ((one, topic) for topic, route in routes.items() if route for one in route.masters)
+        known = (
+            (broker, topic) for topic, route in routes.items() if route for broker in route.masters
+        )
         first = next(known, None)
         if first is None or not self.client.needs_broker_name(*first):
             return
@@ -162,12 +166,12 @@ class ClusterCheck:
         if self.group is None:
             return
         found = earlier_events(client, self.group, self.event_topics, uses_grpc=self.uses_proxy)
-        if any(one.has_position for one in found):
+        if any(earlier.has_position for earlier in found):
             return
-        for one in (one for one in found if one.stored):
+        for earlier in (earlier for earlier in found if earlier.stored):
             yield _warning(
                 "topics",
-                f"consumer group {self.group} is new: if it subscribes now, it {one}",
+                f"consumer group {self.group} is new: if it subscribes now, it {earlier}",
                 "before its first start, run `pragmatic-ddd topics create --from now` to skip "
                 "them all, or with --from start to receive them all",
             )

@@ -35,8 +35,10 @@ def _backlog(group: str, positions: dict[Queue, int | None]) -> Iterator[tuple[Q
 
 def _age(backlog: dict[Queue, range]) -> float | None:
     try:
-        first = [one for queue, offsets in backlog.items() for one in queue.read(offsets[:1])]
+        first = [
+            message for queue, offsets in backlog.items() for message in queue.read(offsets[:1])
+        ]
     except RemotingError:  # reading messages needs a permission that offsets do not
         return None
-    ages = (max(0.0, time.time() - one.stored_at_ms / 1000) for one in first)
+    ages = (max(0.0, time.time() - message.stored_at_ms / 1000) for message in first)
     return max(ages, default=None)

@@ -69,7 +69,11 @@ class Queue:
         while offset < offsets.stop:
             response = self._pull(offset, tag)
             try:
-                yield from (one for one in decode_messages(response.body) if one.offset in offsets)
+                yield from (
+                    message
+                    for message in decode_messages(response.body)
+                    if message.offset in offsets
+                )
             except ValueError as error:
                 raise RemotingError(f"cannot read {self} at offset {offset}: {error}") from error
             following = self._number(response, "nextBeginOffset")

@@ -138,19 +138,19 @@ def _address(text: str) -> Address:
 
 
 def _route(data: Mapping[str, Any]) -> Route:
-    queues = {str(each["brokerName"]): each for each in data["queueDatas"]}
+    queues = {str(queue["brokerName"]): queue for queue in data["queueDatas"]}
     if pinned := data.get("orderTopicConf"):
-        counts = [each.split(":") for each in pinned.split(";") if each]
+        counts = [pair.split(":") for pair in pinned.split(";") if pair]
     else:
         counts = sorted(
-            (name, each["writeQueueNums"])
-            for name, each in queues.items()
-            if each["perm"] & _WRITABLE
+            (name, queue["writeQueueNums"])
+            for name, queue in queues.items()
+            if queue["perm"] & _WRITABLE
         )
     masters = {}
-    for each in data["brokerDatas"]:
-        name = each["brokerName"]
-        addresses = each["brokerAddrs"]
+    for broker in data["brokerDatas"]:
+        name = broker["brokerName"]
+        addresses = broker["brokerAddrs"]
         if addresses.get(_MASTER) and name in queues:
             permission = queues[name]["perm"]
             masters[name] = Broker(

@@ -78,7 +78,9 @@ def _queues(client: Client, topic: str) -> list[Queue]:
     except UnknownTopicError:
         return []
     return [
-        Queue(client, one, topic, number) for one in masters for number in range(one.read_queues)
+        Queue(client, master, topic, number)
+        for master in masters
+        for number in range(master.read_queues)
     ]
 
 

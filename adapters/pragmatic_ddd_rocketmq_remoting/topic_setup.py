@@ -154,7 +154,9 @@ class _Setup:
 
     def _holders(self, topic: str) -> dict[str, _Topic]:
         return {
-            name: one.topics[topic] for name, one in self.masters.items() if topic in one.topics
+            name: master.topics[topic]
+            for name, master in self.masters.items()
+            if topic in master.topics
         }
 
     def _topic(self, name: str, kind: str) -> tuple[SetupStatus, str]:
@@ -163,8 +165,8 @@ class _Setup:
         pin = self._pin_of(name)
         if down := sorted(pin.keys() - self.masters.keys()):
             return SetupStatus.FAILED, f"it is pinned to broker {down[0]}, which is not running"
-        closed = [broker for broker, one in holders.items() if not one.is_writable]
-        layout = pin or {at: one.write_queues for at, one in holders.items() if one.is_writable}
+        closed = [broker for broker, held in holders.items() if not held.is_writable]
+        layout = pin or {at: held.write_queues for at, held in holders.items() if held.is_writable}
         if holders and not layout:
             return SetupStatus.DIFFERS, f"not writable on {', '.join(closed)}, so events wait"
         if not layout:
@@ -256,7 +258,7 @@ class _Setup:
         for address in self.client.name_servers.addresses:
             if text := self._stored_pin(address, topic):
                 try:
-                    pairs = (each.split(":") for each in text.split(";") if each)
+                    pairs = (pair.split(":") for pair in text.split(";") if pair)
                     return {broker: int(count) for broker, count in pairs}
                 except ValueError:
                     raise RemotingError(f"invalid pin {text!r}: expected broker:count") from None
@@ -283,21 +285,25 @@ class _Setup:
 
     def _group(self, name: str, topics: Collection[str]) -> tuple[SetupStatus, str]:
         # A proxy reads a group's settings from any broker of its cluster, whatever the topic.
-        clusters = {self.masters[one].cluster for topic in topics for one in self._holders(topic)}
-        masters = [one for one in self.masters.values() if one.cluster in clusters]
+        clusters = {
+            self.masters[broker].cluster for topic in topics for broker in self._holders(topic)
+        }
+        masters = [master for master in self.masters.values() if master.cluster in clusters]
         if not masters:
             return SetupStatus.FAILED, "not created, because none of its topics exists"
-        missing = [one for one in masters if name not in one.groups]
+        missing = [master for master in masters if name not in master.groups]
         settings = {"consumeMessageOrderly": True, "retryMaxTimes": GROUP_RETRY_LIMIT}
         body = json.dumps({"groupName": name, **settings}).encode()
-        for one in () if self.options.dry_run else missing:
-            _call(self.client, one.address, _Request.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, body)
-        for one in masters:
-            if self.uses_proxy and one.groups.get(name) is False:
-                fix = f"{self._mqadmin('updateSubGroup', one.name)} -g {name} {GROUP_OPTIONS}"
-                return SetupStatus.FAILED, f"it is not orderly on {one.name}; run: {fix}"
+        for master in () if self.options.dry_run else missing:
+            _call(
+                self.client, master.address, _Request.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, body
+            )
+        for master in masters:
+            if self.uses_proxy and master.groups.get(name) is False:
+                fix = f"{self._mqadmin('updateSubGroup', master.name)} -g {name} {GROUP_OPTIONS}"
+                return SetupStatus.FAILED, f"it is not orderly on {master.name}; run: {fix}"
         status = self._created if missing else SetupStatus.EXISTS
-        return status, f"on {', '.join(one.name for one in masters)}"
+        return status, f"on {', '.join(master.name for master in masters)}"
 
     def _mqadmin(self, command: str, broker: str) -> str:
         host, port = self.masters[broker].address
@@ -374,8 +380,8 @@ def _read(
             name,
             cluster,
             address,
-            {key: _parsed_topic(one) for key, one in topic_table.items()},
-            {key: bool(one.get("consumeMessageOrderly")) for key, one in group_table.items()},
+            {key: _parsed_topic(config) for key, config in topic_table.items()},
+            {key: bool(config.get("consumeMessageOrderly")) for key, config in group_table.items()},
             faulty_release,
         )
     except (AttributeError, KeyError, TypeError, ValueError) as error:

@@ -45,27 +45,29 @@ class _Builder:
         key = _new_key(event.name, self._messages)
         self._messages[key] = self._message(event, key)
         if event.is_published:
-            reasons = [f"Recurs as `{one}`." for one in event.schedules]
-            reasons += [f"Broadcast by subscriber `{one}`." for one in event.broadcast_by]
+            reasons = [f"Recurs as `{schedule}`." for schedule in event.schedules]
+            reasons += [
+                f"Broadcast by subscriber `{subscriber}`." for subscriber in event.broadcast_by
+            ]
             summary = f"The application {'publishes' if reasons else 'may publish'} {event.name}."
             send = {"action": "send", "summary": summary, "description": " ".join(reasons)}
             self._add_operation("send", send, self._channel(event.topic), key)
-        for one in event.receivers:
+        for receiver in event.receivers:
             kind, verb = (
-                "Saga" if one.is_saga else "Subscriber",
-                "starts with" if one.starts else "handles",
+                "Saga" if receiver.is_saga else "Subscriber",
+                "starts with" if receiver.starts else "handles",
             )
             receive = {
                 "action": "receive",
-                "title": one.name,
-                "summary": f"{kind} {one.name} {verb} {event.name}.",
-                "description": one.description,
-                "x-consumer-group": None if one.is_timeout else self._catalogue.group,
+                "title": receiver.name,
+                "summary": f"{kind} {receiver.name} {verb} {event.name}.",
+                "description": receiver.description,
+                "x-consumer-group": None if receiver.is_timeout else self._catalogue.group,
             }
-            topics: list[str | None] = [*one.topics]
+            topics: list[str | None] = [*receiver.topics]
             for topic in topics or [None]:
-                channel = self._channel(topic, is_timeout=one.is_timeout)
-                self._add_operation(f"{one.name}.receive", receive, channel, key)
+                channel = self._channel(topic, is_timeout=receiver.is_timeout)
+                self._add_operation(f"{receiver.name}.receive", receive, channel, key)
 
     def content(self) -> Json:
         server = {
@@ -131,7 +133,7 @@ class _Builder:
         key = self._channel_keys[topic, is_timeout] = _new_key(name, self._channels)
         details = _without_empty({"description": description})
         # AsyncAPI reads these characters as a parameter, a query or a fragment.
-        address = topic and re.sub(r"[{}?#]", lambda it: f"%{ord(it[0]):X}", topic)
+        address = topic and re.sub(r"[{}?#]", lambda match: f"%{ord(match[0]):X}", topic)
         self._channels[key] = {"address": address, **details, "messages": {}}
         return key
 

@@ -34,11 +34,13 @@ def embedded(schema: Json, pointer: str) -> Json:
 
     def moved(name: str, value: object) -> object:
         if isinstance(value, dict):
-            return {key: moved(key, one) for key, one in value.items()}
+            return {key: moved(key, member) for key, member in value.items()}
         if isinstance(value, list):
-            return [moved("", one) for one in value]
+            return [moved("", member) for member in value]
         if name == "$ref" and isinstance(value, str) and value.startswith("#"):
             return pointer + value[1:]
         return value
 
-    return {key: moved(key, one) for key, one in schema.items() if key not in ("$id", "$schema")}
+    return {
+        key: moved(key, member) for key, member in schema.items() if key not in ("$id", "$schema")
+    }

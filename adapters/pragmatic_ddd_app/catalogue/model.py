@@ -78,8 +78,8 @@ class CatalogueEvent:
     @property
     def topics(self) -> list[str]:
         """The topics to which it is published or from which it is received."""
-        received = [topic for one in self.receivers for topic in one.topics]
-        return sorted({one for one in (self.topic, *received) if one})
+        received = [topic for receiver in self.receivers for topic in receiver.topics]
+        return sorted({topic for topic in (self.topic, *received) if topic})
 
 
 @attrs.frozen(kw_only=True)
@@ -103,7 +103,7 @@ class Catalogue:
 def catalogue_of(app: Application[Any]) -> Catalogue:
     """Read an application's declarations, without connecting to anything."""
     messaging, subscriptions = app._messaging, app._subscriptions  # noqa: SLF001  # same package
-    events = [_event(one, messaging, subscriptions) for one in dict.fromkeys(messaging.events)]
+    events = [_event(event, messaging, subscriptions) for event in dict.fromkeys(messaging.events)]
     events += _broadcasts(subscriptions.declared)
     # The name may be the source: a URI, which can have a host, credentials or a query.
     plain_name = re.fullmatch(r"(?!.*//)[\w./:-]+", app.service_name or "")
@@ -113,25 +113,30 @@ def catalogue_of(app: Application[Any]) -> Catalogue:
         broker=getattr(messaging.inspected, "config_prefix", ""),
         has_broker=messaging.has_broker,
         foreign_topics=frozenset(messaging.formats),
-        events=sorted(events, key=lambda one: one.name),
+        events=sorted(events, key=lambda event: event.name),
     )
 
 
 def _event(
     event: type[DomainEvent], messaging: Messaging, subscriptions: Subscriptions
 ) -> CatalogueEvent:
-    handlers = [one for one in subscriptions.declared if event in one.event_types]
+    handlers = [
+        subscription for subscription in subscriptions.declared if event in subscription.event_types
+    ]
     recurring = subscriptions.durable.recurring.values() if subscriptions.durable else ()
     schedules = sorted(
-        f"{one.name}: {one.cron} ({one.timezone})"
-        for one in recurring
-        if one.event_type == event.event_type
+        f"{schedule.name}: {schedule.cron} ({schedule.timezone})"
+        for schedule in recurring
+        if schedule.event_type == event.event_type
     )
     resolver = getattr(messaging.inspected, "topics", None)
     has_route = bool(routed([event], [event], resolver))
     topic = resolver.resolve(event.event_type, subscriber=None) if resolver and has_route else None
-    receivers = [_receiver(one, event, subscriptions) for one in handlers]
-    elsewhere = [one.is_timeout or (one.topics and topic not in one.topics) for one in receivers]
+    receivers = [_receiver(handler, event, subscriptions) for handler in handlers]
+    elsewhere = [
+        receiver.is_timeout or (receiver.topics and topic not in receiver.topics)
+        for receiver in receivers
+    ]
     is_only_received = issubclass(event, IntegrationEvent) or (elsewhere and all(elsewhere))
     is_published = has_route and bool(schedules or not is_only_received)
     if isinstance(java := messaging.formats.get(topic or ""), JavaFormat | JavaBroadcastFormat):
@@ -146,12 +151,12 @@ def _event(
         description=_docstring(event),
         aliases=event.event_aliases,
         schema=_schema(messaging.serializer, event),
-        receivers=sorted(receivers, key=lambda one: one.name),
+        receivers=sorted(receivers, key=lambda receiver: receiver.name),
         schedules=schedules,
     )
     is_java = [
-        isinstance(one, JavaFormat | JavaBroadcastFormat) and event in one.java_names
-        for one in map(messaging.formats.get, found.topics)
+        isinstance(format_, JavaFormat | JavaBroadcastFormat) and event in format_.java_names
+        for format_ in map(messaging.formats.get, found.topics)
     ]
     return attrs.evolve(found, is_java=bool(is_java) and all(is_java))
 
@@ -168,28 +173,34 @@ def _schema(serializer: object, event: type[DomainEvent]) -> Json | None:
     return None if schema_of is None else schema_of(event)
 
 
-def _receiver(one: Subscription, event: type[DomainEvent], owner: Subscriptions) -> Receiver:
-    if one.saga is None:
-        description, starts = _docstring(one.handler), False
+def _receiver(
+    subscription: Subscription, event: type[DomainEvent], owner: Subscriptions
+) -> Receiver:
+    if subscription.saga is None:
+        description, starts = _docstring(subscription.handler), False
     else:
-        method, step = one.saga.steps[event.event_type]
-        description = _docstring(getattr(one.saga.saga, method)) or _docstring(one.saga.saga)
+        method, step = subscription.saga.steps[event.event_type]
+        description = _docstring(getattr(subscription.saga.saga, method)) or _docstring(
+            subscription.saga.saga
+        )
         starts = step.if_missing == "start"
     return Receiver(
-        name=one.name,
+        name=subscription.name,
         description=description,
-        topics=sorted(set(owner.topics_of(attrs.evolve(one, event_types=[event])))),
-        is_saga=one.saga is not None,
+        topics=sorted(set(owner.topics_of(attrs.evolve(subscription, event_types=[event])))),
+        is_saga=subscription.saga is not None,
         starts=starts,
-        is_timeout=one.is_local,
+        is_timeout=subscription.is_local,
     )
 
 
 def _broadcasts(declared: Sequence[Subscription]) -> Iterator[CatalogueEvent]:
     senders: dict[tuple[str, int, str], set[str]] = {}
-    for one in declared:
-        if isinstance(it := one.handler, BroadcastSubscriber):
-            senders.setdefault((it.message_type, it.message_version, it.topic), set()).add(one.name)
+    for subscription in declared:
+        if isinstance(handler := subscription.handler, BroadcastSubscriber):
+            senders.setdefault(
+                (handler.message_type, handler.message_version, handler.topic), set()
+            ).add(subscription.name)
     for (name, version, topic), names in sorted(senders.items()):
         yield CatalogueEvent(
             name=name, version=version, is_published=True, topic=topic, broadcast_by=sorted(names)

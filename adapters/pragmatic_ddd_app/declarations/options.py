@@ -33,7 +33,9 @@ class DurableOptions:
     def given(self) -> list[str]:
         """Return the names of those that differ from their defaults."""
         fields = attrs.fields(DurableOptions)
-        return [one.name for one in fields if repr(getattr(self, one.name)) != repr(one.default)]
+        return [
+            field.name for field in fields if repr(getattr(self, field.name)) != repr(field.default)
+        ]
 
     def problem(self) -> str | None:
         """Return why a value is invalid, if one is."""

@@ -129,9 +129,17 @@ class Subscription:
     def session_class(self, *, is_engine_async: bool) -> type | None:
         """Return the most specific session class that a parameter asks for."""
         base = AsyncSession if is_engine_async else Session
-        wanted = [one.annotation for one in self.parameters if one.source is Source.SESSION]
-        classes = [one for one in wanted if isinstance(one, type) and issubclass(one, base)]
-        return max(classes, key=lambda one: len(one.__mro__), default=None)
+        wanted = [
+            parameter.annotation
+            for parameter in self.parameters
+            if parameter.source is Source.SESSION
+        ]
+        classes = [
+            annotation
+            for annotation in wanted
+            if isinstance(annotation, type) and issubclass(annotation, base)
+        ]
+        return max(classes, key=lambda kind: len(kind.__mro__), default=None)
 
     def register(
         self,
@@ -218,7 +226,7 @@ class Subscription:
 
 def subscribed_names(subscriptions: Iterable[Subscription]) -> set[str]:
     """Return the names and aliases of the events that have a subscriber."""
-    events = [event for one in subscriptions for event in one.event_types]
+    events = [event for subscription in subscriptions for event in subscription.event_types]
     return {name for event in events for name in (event.event_type, *event.event_aliases)}
 
 
@@ -236,16 +244,16 @@ def event_types_of(
     """Return the known events that match the class or union that a handler wants."""
     is_union = typing.get_origin(wanted) in (typing.Union, types.UnionType)
     found: list[type[DomainEvent]] = []
-    for one in typing.get_args(wanted) if is_union else [wanted]:
-        if not isinstance(one, type) or not issubclass(one, DomainEvent):
-            got = "no annotation" if one is inspect.Parameter.empty else repr(one)
+    for member in typing.get_args(wanted) if is_union else [wanted]:
+        if not isinstance(member, type) or not issubclass(member, DomainEvent):
+            got = "no annotation" if member is inspect.Parameter.empty else repr(member)
             raise SubscriptionError(
                 f"{owner}: annotate the handler's first parameter with an event "
                 f"class{advice}; got {got}{decorator_advice(handler)}"
             )
-        matches = known.subclasses_of(one)
+        matches = known.subclasses_of(member)
         if not matches:
-            raise SubscriptionError(f"{owner}: {unlisted_event_advice(one)}")
+            raise SubscriptionError(f"{owner}: {unlisted_event_advice(member)}")
         found += matches
     return list(dict.fromkeys(found))
 
@@ -274,27 +282,27 @@ def unlisted_event_advice(event: type[DomainEvent]) -> str:
 
 def _topic_problem(topic: object) -> str | None:
     topics = topic if isinstance(topic, list | tuple) else [topic]
-    if topics and all(isinstance(one, str) and one.strip() for one in topics):
+    if topics and all(isinstance(topic, str) and topic.strip() for topic in topics):
         return None
     return f"topic must be the name of a topic, or a list of them, got {topic!r}"
 
 
-def _transaction_problem(one: Subscription, *, is_engine_async: bool) -> str | None:
+def _transaction_problem(subscription: Subscription, *, is_engine_async: bool) -> str | None:
     """Return why the handler cannot get the session or the unit of work that it asks for."""
-    wanted = [each for each in one.parameters if each.is_transactional]
-    if wanted and one.has_custom_inbox:
+    wanted = [parameter for parameter in subscription.parameters if parameter.is_transactional]
+    if wanted and subscription.has_custom_inbox:
         return f"a custom inbox passes only the second parameter: remove {wanted[0].name!r}"
-    if wanted and one.is_async != is_engine_async:
-        kind = "inbox handler" if one.inbox else "event handler with a session"
-        if one.is_async:
+    if wanted and subscription.is_async != is_engine_async:
+        kind = "inbox handler" if subscription.inbox else "event handler with a session"
+        if subscription.is_async:
             return f"an async def {kind} needs an AsyncEngine: pass one, or use a plain def"
         return f"with an AsyncEngine, an {kind} must be an async def"
-    for each in wanted:
-        is_of_inbox = bool(one.inbox) and each is wanted[0]
-        name = "the second parameter" if is_of_inbox else f"parameter {each.name!r}"
-        if is_engine_async and each.is_sync(subclasses=not is_of_inbox):
+    for parameter in wanted:
+        is_of_inbox = bool(subscription.inbox) and parameter is wanted[0]
+        name = "the second parameter" if is_of_inbox else f"parameter {parameter.name!r}"
+        if is_engine_async and parameter.is_sync(subclasses=not is_of_inbox):
             return f"annotate {name} as AsyncSession or AsyncUnitOfWork, and await its calls"
-        if each.is_async and not is_engine_async and not is_of_inbox:
+        if parameter.is_async and not is_engine_async and not is_of_inbox:
             return f"{name} is asynchronous, which needs an AsyncEngine and an async def"
     return None
 

@@ -114,7 +114,9 @@ class ApplicationChecks:
         self.comparison = StoredWorkComparison(administration, self.roles)
         self._asks_broker = True
         self._lag: Sequence[ConsumerLag] = ()
-        segments = [one for one in administration.tables() if one.info[DDL] == "id_segment_ddl"]
+        segments = [
+            table for table in administration.tables() if table.info[DDL] == "id_segment_ddl"
+        ]
         self.database = DatabaseChecks(
             wiring.store,
             tables=[*wiring.tables(self.roles), *self.subscriptions.tables(self.roles), *segments],
@@ -210,18 +212,18 @@ class ApplicationChecks:
             self.wiring.connector().settings.bind(recorder)
         names = [
             "default",
-            *(one.event_type for one in events),
-            *(f"subscriber.{one.name}" for one in self.subscriptions.declared),
+            *(event.event_type for event in events),
+            *(f"subscriber.{subscription.name}" for subscription in self.subscriptions.declared),
         ]
         valid = {*recorder.asked, *(f"event.topic.{name}" for name in names)}
         serializer = self.messaging.serializer
         if isinstance(serializer, IEventTypeCatalogue):  # an alias may have its own topic
             keys = map(str, keys_of(settings))
             valid.update(key for key in keys if serializer.knows(key.removeprefix("event.topic.")))
-        for one in java_topic_keys(settings, events):
-            valid.add(one.key)
-            if not one.is_replaced:
-                yield one.problem
+        for topic_key in java_topic_keys(settings, events):
+            valid.add(topic_key.key)
+            if not topic_key.is_replaced:
+                yield topic_key.problem
         yield from unknown_settings(settings, valid)
         yield from logging_problems()
 
@@ -358,7 +360,7 @@ class ApplicationChecks:
             topics = self.subscriptions.topics(self.roles, published=False)
             self._lag, problems = measure_lag(lambda: manager.consumer_lag(topics), group)
         except Exception as error:  # a custom event manager may raise anything
-            if any(one.check == "topics" for one in self._broker_findings or ()):
+            if any(finding.check == "topics" for finding in self._broker_findings or ()):
                 raise CheckSkippedError("cannot read the lag: see topics") from error
             cause = without_passwords(describe_error(error))
             fix = "fix the cause of that error, or pass --skip consumer-lag"
@@ -410,7 +412,9 @@ class ApplicationChecks:
 
     def _skip_if_broker_is_down(self) -> None:
         findings = self._broker_findings or ()
-        if any((one.check, one.severity) == ("broker", Severity.ERROR) for one in findings):
+        if any(
+            (finding.check, finding.severity) == ("broker", Severity.ERROR) for finding in findings
+        ):
             raise CheckSkippedError("cannot ask the broker: see broker")
 
     def _size_limits(self) -> Iterator[Problem]:

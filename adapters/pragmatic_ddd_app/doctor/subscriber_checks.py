@@ -55,7 +55,11 @@ def delay_problems(
     unread = [key for key in _DELAY_KEYS if key != limitation.setting and settings.get(key)]
     if unread:
         fix += f"; {type(manager).__name__} does not read {' or '.join(unread)}"
-    delayed = [one.name for one in subscriptions if one.delivery is Delivery.DELAYED]
+    delayed = [
+        subscription.name
+        for subscription in subscriptions
+        if subscription.delivery is Delivery.DELAYED
+    ]
     for problem in limitation.problems(delayed):
         yield warning(problem, fix)
 
@@ -90,22 +94,22 @@ def measure_lag(
     A lag of unknown age is sampled until it falls, because that of a busy group rises too.
     """
     lags, end = read(), time.monotonic() + _SAMPLING_SECONDS
-    stuck = {one.topic: one.messages for one in lags if one.messages and one.oldest_seconds is None}
+    stuck = {lag.topic: lag.messages for lag in lags if lag.messages and lag.oldest_seconds is None}
     while stuck:
         time.sleep(_SAMPLE_INTERVAL_SECONDS)
         lags = read()
         stuck = {
-            one.topic: one.messages
-            for one in lags
-            if one.topic in stuck and one.messages >= stuck[one.topic]
+            lag.topic: lag.messages
+            for lag in lags
+            if lag.topic in stuck and lag.messages >= stuck[lag.topic]
         }
         if time.monotonic() >= end:
             break
     problems = []
-    for one in lags:
-        behind = f"group {group} is {counted(one.messages, 'message')} behind on {one.topic}"
-        if one.topic in stuck:
+    for lag in lags:
+        behind = f"group {group} is {counted(lag.messages, 'message')} behind on {lag.topic}"
+        if lag.topic in stuck:
             problems.append(f"{behind}, and the lag did not fall in {_SAMPLING_SECONDS:g} s")
-        elif one.messages and (one.oldest_seconds or 0) > _MAX_AGE_SECONDS:
-            problems.append(f"{behind}, and the oldest is {one.oldest_seconds:.0f} s old")
+        elif lag.messages and (lag.oldest_seconds or 0) > _MAX_AGE_SECONDS:
+            problems.append(f"{behind}, and the oldest is {lag.oldest_seconds:.0f} s old")
     return lags, [warning(problem, _CATCH_UP) for problem in problems]

@@ -11,7 +11,7 @@ from pragmatic_ddd_orjson.java_format import JavaFormat
 
 
 def subscriber_problem(
-    one: Subscription,
+    subscription: Subscription,
     peers: Sequence[Subscription],
     topics: Sequence[str],
     formats: Mapping[str, TopicFormat],
@@ -21,12 +21,12 @@ def subscriber_problem(
     """Return why a subscriber cannot receive foreign messages. ``peers`` handle the same event."""
     for topic, format_ in formats.items():
         if isinstance(format_, JavaFormat) and (
-            problem := _copies_problem(one, peers, format_, is_durable=is_durable)
+            problem := _copies_problem(subscription, peers, format_, is_durable=is_durable)
         ):
             return problem
-        if topic in topics and one.inbox == "watermark":
+        if topic in topics and subscription.inbox == "watermark":
             return f"foreign messages on {topic} have no sequence position: use inbox=True"
-        if topic in topics and one.delivery is Delivery.DELAYED and not is_durable:
+        if topic in topics and subscription.delivery is Delivery.DELAYED and not is_durable:
             return (
                 f"a delayed copy could reach the other consumers of {topic}: pass "
                 "durable=True to the application, and use delay="
@@ -35,10 +35,12 @@ def subscriber_problem(
 
 
 def _copies_problem(
-    one: Subscription, peers: Sequence[Subscription], java: JavaFormat, *, is_durable: bool
+    subscription: Subscription, peers: Sequence[Subscription], java: JavaFormat, *, is_durable: bool
 ) -> str | None:
-    deduplicates = is_durable or one.inbox or isinstance(one.handler, OnceSubscriber)
-    for event in (each for each in one.event_types if each in java.java_names):
+    deduplicates = (
+        is_durable or subscription.inbox or isinstance(subscription.handler, OnceSubscriber)
+    )
+    for event in (kind for kind in subscription.event_types if kind in java.java_names):
         names = java.receive_as.get(event)
         if names is None and not deduplicates:
             return (
@@ -47,17 +49,17 @@ def _copies_problem(
             )
         if names is None:
             continue
-        if one.name in names and one.depends_on:
+        if subscription.name in names and subscription.depends_on:
             return (
                 f"it would handle both its own copy of {event.__name__} and its predecessor's: "
                 "remove it from receive_as, and declare its condition and delay here"
             )
-        if len(_predecessors(one, peers).intersection(names)) > 1:
+        if len(_predecessors(subscription, peers).intersection(names)) > 1:
             return (
                 f"its predecessors get separate copies of {event.__name__}, so it could run "
                 "between them: depend on one, or list only one name in receive_as"
             )
-        if one.name not in names and not one.depends_on:
+        if subscription.name not in names and not subscription.depends_on:
             return (
                 f"receive_as delivers {event.__name__} only to {', '.join(names)}: register this "
                 "name in Java and add it, or use depends_on"
@@ -65,10 +67,12 @@ def _copies_problem(
     return None
 
 
-def _predecessors(one: Subscription, peers: Sequence[Subscription]) -> set[str]:
+def _predecessors(subscription: Subscription, peers: Sequence[Subscription]) -> set[str]:
     """Return the names that a subscriber depends on, directly or not."""
-    names = set(one.depends_on)
-    while more := {it for peer in peers if peer.name in names for it in peer.depends_on} - names:
+    names = set(subscription.depends_on)
+    while (
+        more := {name for peer in peers if peer.name in names for name in peer.depends_on} - names
+    ):
         names |= more
     return names
 
@@ -81,18 +85,20 @@ def java_warnings(
         if not (isinstance(java, JavaFormat) and subscriptions):
             continue
         yield from _unmatched_names(java, subscriptions)
-        for one in subscriptions:
-            if one.options.ordered and java.send_to.keys() & one.event_types:
+        for subscription in subscriptions:
+            if subscription.options.ordered and java.send_to.keys() & subscription.event_types:
                 yield warning(
-                    f"subscriber {one.name!r} receives this service's events through the Java "
-                    f"topic {topic}, which can reorder them",
+                    f"subscriber {subscription.name!r} receives this service's events through "
+                    f"the Java topic {topic}, which can reorder them",
                     "raise a separate event for Java; a durable subscriber can set ordered=False",
                 )
 
 
 def _unmatched_names(java: JavaFormat, subscriptions: Sequence[Subscription]) -> Iterator[Problem]:
     for event, names in java.receive_as.items():
-        declared = {one.name for one in subscriptions if event in one.event_types}
+        declared = {
+            subscription.name for subscription in subscriptions if event in subscription.event_types
+        }
         for name in names:
             listed = f"receive_as lists {name!r} for {event.__name__}"
             if name not in declared:
@@ -118,10 +124,12 @@ def unread_problems(
     consumed: Collection[str],
 ) -> Iterator[Problem]:
     """Yield a problem for each subscribed Java event whose topic is not consumed."""
-    java = {topic: one for topic, one in formats.items() if isinstance(one, JavaFormat)}
-    for one in subscriptions:
-        for event in one.event_types:
+    java = {topic: format_ for topic, format_ in formats.items() if isinstance(format_, JavaFormat)}
+    for subscription in subscriptions:
+        for event in subscription.event_types:
             topics = [topic for topic, format_ in java.items() if event in format_.java_names]
             if topics and not set(topics).intersection(consumed):
-                problem = f"subscriber {one.name!r} would never receive Java's {event.__name__}"
+                problem = (
+                    f"subscriber {subscription.name!r} would never receive Java's {event.__name__}"
+                )
                 yield Problem(problem, f"pass topic={topics[0]!r} to it")

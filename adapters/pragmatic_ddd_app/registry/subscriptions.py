@@ -314,7 +314,7 @@ class Subscriptions:
         if durable is None:
             return tables
         tables.append(durable.tables.timers)
-        if any(one.saga for one in self.declared):
+        if any(subscription.saga for subscription in self.declared):
             tables.append(durable.tables.sagas)
         for subscription in self.run_by(roles):
             needed = durable.define_limit_tables(subscription.options.rate_limit)
@@ -332,7 +332,7 @@ class Subscriptions:
 
     def inbox_tables(self, roles: Collection[str]) -> list[sa.Table]:
         """Return the inbox tables that these roles need."""
-        inboxes = [one.inbox for one in self.run_by(roles)]
+        inboxes = [subscription.inbox for subscription in self.run_by(roles)]
         if "watermark" in inboxes:
             return [self.context.inbox_table, self.context.watermark_table]
         return [self.context.inbox_table] if True in inboxes else []
@@ -348,8 +348,10 @@ class Subscriptions:
 
     def topics(self, roles: Collection[str], *, published: bool) -> list[str]:
         """Return the topics that these roles consume, and optionally those of all events."""
-        consumed = {topic for one in self.run_by(roles) for topic in self.topics_of(one)}
-        routes = [(one.event_type, None) for one in self._messaging.routed if published]
+        consumed = {
+            topic for subscription in self.run_by(roles) for topic in self.topics_of(subscription)
+        }
+        routes = [(event.event_type, None) for event in self._messaging.routed if published]
         return sorted({*consumed, *self._messaging.topics(routes)})
 
     def purge_inbox(self, older_than: dt.timedelta) -> int:
@@ -367,38 +369,44 @@ class Subscriptions:
                 "with durable=True, the event manager's own subscribers would never be called: "
                 "declare them with @app.subscriber"
             )
-        for one in self.declared:
-            if not one.is_local:
-                attrs.evolve(one, delivery=Delivery.IMMEDIATE).register(registry, _reject_call)
+        for subscription in self.declared:
+            if not subscription.is_local:
+                attrs.evolve(subscription, delivery=Delivery.IMMEDIATE).register(
+                    registry, _reject_call
+                )
 
     def _add_saga(self, declared: SagaDeclaration) -> None:
         if self.durable is None:
             raise declared.error("pass durable=True to the application, and create its tables")
-        for one in self.durable.saga_subscriptions(declared):
-            (event,) = one.event_types
-            if one.is_local:
+        for subscription in self.durable.saga_subscriptions(declared):
+            (event,) = subscription.event_types
+            if subscription.is_local:
                 self._messaging.allow_without_topic(event)
-            if one.topics or one.is_local or event in self._messaging.routed:
-                self.add(one)
+            if subscription.topics or subscription.is_local or event in self._messaging.routed:
+                self.add(subscription)
                 continue
             _misuse.always("saga-event-without-topic").warn(
                 "%s has no topic, so saga %s receives it only as its own timeout. Give it a topic, "
                 "or confirm that with router.saga(..., topic={%s: None})",
-                *(event.event_type, one.name, event.__name__),
+                *(event.event_type, subscription.name, event.__name__),
             )
-            self.add(attrs.evolve(one, is_local=True))
+            self.add(attrs.evolve(subscription, is_local=True))
 
     def _take_from_routers(self) -> None:
         for index, subscriptions in enumerate(self._routers):
-            for one in subscriptions[self._taken[index] :]:
-                self.add(one)
+            for subscription in subscriptions[self._taken[index] :]:
+                self.add(subscription)
                 self._taken[index] += 1
 
-    def topics_of(self, one: Subscription) -> Sequence[str]:
+    def topics_of(self, subscription: Subscription) -> Sequence[str]:
         """Return the topics that a subscriber consumes."""
-        if one.is_local or (one.topics and self._messaging.has_broker):
-            return one.topics
-        routes = [(event.event_type, to) for event in one.event_types for to in (None, one.name)]
+        if subscription.is_local or (subscription.topics and self._messaging.has_broker):
+            return subscription.topics
+        routes = [
+            (event.event_type, to)
+            for event in subscription.event_types
+            for to in (None, subscription.name)
+        ]
         return self._messaging.topics(routes)
 
     def _check_registration(self, new: Subscription) -> None:
@@ -427,27 +435,29 @@ class Subscriptions:
         formats, is_durable = self._messaging.formats, self.durable is not None
         for event in new.event_types:
             sharing = [new, *self._index.of_event(event)]
-            narrowed = [attrs.evolve(one, event_types=(event,)) for one in sharing]
-            topics = [topic for one in narrowed for topic in self.topics_of(one)]
-            for one in narrowed:
+            narrowed = [
+                attrs.evolve(subscription, event_types=(event,)) for subscription in sharing
+            ]
+            topics = [topic for subscription in narrowed for topic in self.topics_of(subscription)]
+            for subscription in narrowed:
                 if problem := subscriber_problem(
-                    one, narrowed, topics, formats, is_durable=is_durable
+                    subscription, narrowed, topics, formats, is_durable=is_durable
                 ):
-                    raise SubscriptionError(f"subscriber {one.name!r}: {problem}")
+                    raise SubscriptionError(f"subscriber {subscription.name!r}: {problem}")
 
     def _set_topics(self, manager: IEventManager, subscriptions: Sequence[Subscription]) -> None:
         """Tell an event manager from which topics these subscribers consume."""
-        for one in subscriptions:
-            if not one.topics or not self._messaging.has_broker:
+        for subscription in subscriptions:
+            if not subscription.topics or not self._messaging.has_broker:
                 continue
             if not offers(manager, IConsumesFromTopics):
                 problem = f"{type(manager).__name__} does not support topic="
-                raise SubscriptionError(f"subscriber {one.name!r}: {problem}")
+                raise SubscriptionError(f"subscriber {subscription.name!r}: {problem}")
             try:
-                for event in one.event_types:
-                    manager.consume_from(event.event_type, one.name, one.topics)
+                for event in subscription.event_types:
+                    manager.consume_from(event.event_type, subscription.name, subscription.topics)
             except ValueError as error:
-                raise SubscriptionError(f"subscriber {one.name!r}: {error}") from error
+                raise SubscriptionError(f"subscriber {subscription.name!r}: {error}") from error
 
     def _expect_subscribers(self, manager: IEventManager) -> None:
         if offers(manager, IExpectsSubscribers):

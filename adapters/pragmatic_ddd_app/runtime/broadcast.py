@@ -50,7 +50,7 @@ class ApplicationMessenger:
     def _is_plain_def_in_tester(self) -> bool:
         """Return whether the tester may be running a plain ``def`` subscriber on the loop."""
         declared = self.lifecycle.subscriptions.declared
-        is_plain = can_await() or not any(one.is_async for one in declared)
+        is_plain = can_await() or not any(subscription.is_async for subscription in declared)
         return self.replacement is not None and is_plain
 
     def _broker_messenger(self) -> IBroadcastMessenger:

@@ -254,7 +254,7 @@ class Lifecycle:
         roles = frozenset(["relay"] if self.wiring.messaging.has_broker else ["relay", "consume"])
         runtime = Runtime(self.wiring, self.subscriptions, roles, checks_only=True, is_worker=True)
         parts = (runtime, runtime.manager, runtime.confirmation, runtime.purge, runtime.durable)
-        lifecycles = [one for one in (*parts, runtime.timers) if one is not None]
+        lifecycles = [part for part in (*parts, runtime.timers) if part is not None]
         idle_at: object = None
 
         def is_idle() -> bool:
@@ -264,9 +264,9 @@ class Lifecycle:
             scheduler = durable.scheduler if durable and durable.consumes else None
             if scheduler is not None:
                 scheduler.stop_throttled(_MAX_WAIT_FOR_TURNS)
-            sources = [one for one in (runtime.timers, scheduler) if one is not None]
-            is_busy = not all(one.is_idle() for one in sources)
-            idle_at = None if is_busy else [one.activity for one in sources]
+            sources = [source for source in (runtime.timers, scheduler) if source is not None]
+            is_busy = not all(source.is_idle() for source in sources)
+            idle_at = None if is_busy else [source.activity for source in sources]
             return not sources or (not is_busy and idle_at == before)
 
         return RelayApplication(

@@ -10,7 +10,7 @@ from pragmatic_ddd.application.outbox import (
     EagerPoolConfig,
     OutboxRelay,
 )
-from pragmatic_ddd.application.outbox.config import BULK_SIZE
+from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.application.outbox.eager.publisher import EagerCollaborators
 from pragmatic_ddd.application.outbox.relay.collaborators import CopierFactory, RelayCollaborators
 from pragmatic_ddd.application.outbox.relay_progress import RelayProgress
@@ -66,7 +66,7 @@ class SenderFactory:
             metrics=self._wiring.messaging.metrics,
             wake_relay=store.notify_relays if running_relay is None else running_relay.wake,
             _collaborators=EagerCollaborators(
-                bulk_size=BULK_SIZE,
+                large_commit_size=LARGE_COMMIT_SIZE,
                 relay_progress=None if running_relay is None else self._relay_progress,
                 has_head_start=store.internals.has_head_start,
             ),

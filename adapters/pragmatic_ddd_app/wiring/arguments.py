@@ -83,9 +83,9 @@ def checked_events(events: object) -> tuple[type[DomainEvent], ...]:
     if not isinstance(events, Iterable) or isinstance(events, str):
         raise TypeError(f"{_EXPECTED_EVENTS}, got {safe_repr(events)}")
     found = tuple(events)
-    for one in found:
-        if not (isinstance(one, type) and issubclass(one, DomainEvent)):
-            raise TypeError(f"{_EXPECTED_EVENTS}, got {safe_repr(one)} among them")
+    for event in found:
+        if not (isinstance(event, type) and issubclass(event, DomainEvent)):
+            raise TypeError(f"{_EXPECTED_EVENTS}, got {safe_repr(event)} among them")
     return found
 
 
@@ -96,9 +96,9 @@ def checked_roles(roles: object, *, has_broker: bool) -> frozenset[str]:
         ConfigurationError: A role is unknown, or the combination cannot deliver events.
     """
     if isinstance(roles, str):
-        roles = [one.strip() for one in roles.split(",")]
+        roles = [role.strip() for role in roles.split(",")]
     names = list(roles) if isinstance(roles, Iterable) else [roles]
-    if unknown := [one for one in names if one not in ALL_ROLES]:
+    if unknown := [name for name in names if name not in ALL_ROLES]:
         problem = f"roles must be among {', '.join(ALL_ROLES)}, got {unknown[0]!r}"
         raise ConfigurationError([problem])
     if not has_broker and ("relay" in names) != ("consume" in names):
@@ -192,7 +192,7 @@ def serializer_for(
         return OrjsonEventSerializer(EventTypeRegistry(*events))
     check_port("serializer", given, IEventSerializer)
     if isinstance(given, IEventTypeCatalogue):
-        unknown = [one.__qualname__ for one in events if not given.knows(one.event_type)]
+        unknown = [event.__qualname__ for event in events if not given.knows(event.event_type)]
         if unknown:
             problem = f"serializer: register {', '.join(unknown)} with its EventTypeRegistry"
             raise ConfigurationError([problem])

@@ -142,7 +142,7 @@ class Wiring:
         """Return the tables of the outbox that these roles need."""
         places = None if self.outbox.places is None else self.outbox.places.table
         archive = self.store.archive if "relay" in roles else None
-        return [one for one in (self.store.table, places, archive) if one is not None]
+        return [table for table in (self.store.table, places, archive) if table is not None]
 
     def is_tracing(self) -> bool:
         """Return whether spans are recorded. The global provider can be set at any time."""
@@ -190,12 +190,12 @@ class Wiring:
         limits = filter(
             None, [self.messaging.size_limit, (limit, "increase largest_payload_bytes")]
         )
-        limit, remedy = min(limits, key=lambda one: one[0])
+        limit, remedy = min(limits, key=lambda candidate: candidate[0])
         return ApplicationEncoding(
             serializer=self.messaging.serializer,
             headers=headers if self._tracing is None else self._tracing.headers(headers),
             largest_payload_bytes=limit,
-            event_names=frozenset(one.event_type for one in self.messaging.events),
+            event_names=frozenset(event.event_type for event in self.messaging.events),
             read_events=self.messaging.read_events,
             size_remedy=remedy,
             check=self._check_format if self.messaging.formats else None,

@@ -69,7 +69,7 @@ class ContractChecker:
             *self._rule_breaks(lock),
             *self._consumer_breaks(lock),
         ]
-        return sorted(dict.fromkeys(breaks), key=lambda one: one.event)
+        return sorted(dict.fromkeys(breaks), key=lambda change: change.event)
 
     def consumed(self, lock: Lock) -> list[str]:
         """Return all names of the locked events that this code knows under any name."""
@@ -81,20 +81,20 @@ class ContractChecker:
         """Return the events of this code that the lock has under no name."""
         names = _owners(lock).keys()
         return sorted(
-            one.event_type
-            for one in self._serializer.registry.event_types
-            if names.isdisjoint([one.event_type, *one.event_aliases])
+            event.event_type
+            for event in self._serializer.registry.event_types
+            if names.isdisjoint([event.event_type, *event.event_aliases])
         )
 
     def never_sent(self, lock: Lock) -> list[str]:
         """Return the fields of this code that another service's latest schemas do not have."""
         owners = _owners(lock)
         return [
-            f"{one.prefix}{field} of {name}"
+            f"{fields.prefix}{field} of {name}"
             for name, reader in sorted(self._readers.items())
             if owners.get(name) == name and lock[name].revisions[-1].version == reader.version
-            for one in field_changes(lock[name].revisions[-1].schema, reader.schema).unwritten
-            for field in one.names
+            for fields in field_changes(lock[name].revisions[-1].schema, reader.schema).unwritten
+            for field in fields.names
         ]
 
     def lost_by_upcasters(self, lock: Lock) -> Iterator[str]:
@@ -127,8 +127,8 @@ class ContractChecker:
                         for problem, advice in self._unreadable(name, revision)
                     ]
         distinct: dict[tuple[str, str], Break] = {}
-        for one in breaks:
-            distinct.setdefault((one.event, one.problem), one)
+        for change in breaks:
+            distinct.setdefault((change.event, change.problem), change)
         return list(distinct.values())
 
     def updated(self, lock: Lock, forget: Collection[str] = ()) -> Lock:
@@ -137,12 +137,14 @@ class ContractChecker:
         for name in lock | self.written:
             revisions = lock[name].revisions if name in lock else []
             if name in forget:
-                revisions = [one for one in revisions if not any(self._unreadable(name, one))]
+                revisions = [
+                    revision for revision in revisions if not any(self._unreadable(name, revision))
+                ]
             if name in self.written:
                 (current,) = self.written[name].revisions
                 # A locked revision is kept instead of an equal one, because it may have examples.
-                latest = [one for one in revisions if one == current] or [current]
-                older = [one for one in revisions if one != current]
+                latest = [revision for revision in revisions if revision == current] or [current]
+                older = [revision for revision in revisions if revision != current]
                 rules = self._rules[name].to_lock(self._stored_payloads(lock, name))
                 result[name] = Contract(self.written[name].aliases, older + latest, rules)
             elif revisions:
@@ -226,7 +228,7 @@ class ContractChecker:
             problem = f"version {version} is newer than the class's version {reader.version}"
             yield problem, f"declare version={version}, with upcasters"
         elif version == reader.version and (found := mismatches(revision.schema, reader.schema)):
-            yield from ((f"version {version}, {one}", None) for one in found)
+            yield from ((f"version {version}, {mismatch}", None) for mismatch in found)
         elif revision.examples:
             if error := self._decoding_error(name, version, revision.examples):
                 yield f"version {version}, {error}", "correct the upcaster, validator or example"
@@ -262,7 +264,7 @@ class ContractChecker:
                 yield "they no longer receive it", "update the consumers that subscribe to it"
             return
         (current,) = self.written[name].revisions
-        formers = [one for one in self.written[name].aliases if owners.get(one) == one]
+        formers = [alias for alias in self.written[name].aliases if owners.get(alias) == alias]
         for former in formers:
             if owners.get(name) != former:
                 problem = f"they know it as {former}, and skip the new name"

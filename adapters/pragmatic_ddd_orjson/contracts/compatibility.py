@@ -74,7 +74,7 @@ class _Comparison:
             return
         rejected = []
         for written in alternatives_of(writer, self._writer):
-            read = next((one for one in accepted if _accepts(one, written)), None)
+            read = next((candidate for candidate in accepted if _accepts(candidate, written)), None)
             if read is None:
                 rejected.append(written)
             elif written.get("type") == "array":
@@ -130,16 +130,17 @@ def alternatives_of(schema: Schema, root: Schema) -> list[Schema]:
         return alternatives_of(root["definitions"][name], root)
     if "allOf" in schema:
         tag, fields = schema["allOf"]
-        return [merged(tag, one) for one in alternatives_of(fields, root)]
+        return [merged(tag, variant) for variant in alternatives_of(fields, root)]
     if "anyOf" in schema:
-        return [one for member in schema["anyOf"] for one in alternatives_of(member, root)]
+        return [variant for member in schema["anyOf"] for variant in alternatives_of(member, root)]
     if "enum" in schema:
         members = {MEMBERS: schema.get(MEMBERS, {})}
         return [
-            {"type": "null"} if one is None else {"const": one, **members} for one in schema["enum"]
+            {"type": "null"} if choice is None else {"const": choice, **members}
+            for choice in schema["enum"]
         ]
     if isinstance(schema.get("type"), list):
-        return [schema | {"type": one} for one in schema["type"]]
+        return [schema | {"type": kind} for kind in schema["type"]]
     return [schema]
 
 

@@ -109,9 +109,11 @@ def _canonical(schema: object, where: str, references: Collection[str]) -> Schem
         here = f"{where}.{key}"
         if key in ("properties", "definitions"):
             members = sorted(_checked(value, dict, here).items())
-            result[key] = {n: _canonical(one, f"{here}.{n}", references) for n, one in members}
+            result[key] = {
+                n: _canonical(member, f"{here}.{n}", references) for n, member in members
+            }
         elif key in ("anyOf", "allOf", "items") and isinstance(value, list):
-            parts = [_canonical(one, here, references) for one in value]
+            parts = [_canonical(part, here, references) for part in value]
             result[key] = sorted(parts, key=json.dumps) if key == "anyOf" else parts
         elif key in ("items", "propertyNames", "additionalProperties"):
             result[key] = _canonical(value, here, references)
@@ -169,7 +171,10 @@ def _contract(raw: object, rules: object, name: str) -> Contract:
         raise ValueError(f"{name}: expected at least one revision")
     return Contract(
         sorted(_items(members, "aliases", str, name)),
-        [_revision(one, f"{name}.revisions[{index}]") for index, one in enumerate(revisions)],
+        [
+            _revision(revision, f"{name}.revisions[{index}]")
+            for index, revision in enumerate(revisions)
+        ],
         None if rules is None else _rules(rules, f"rules.{name}"),
     )
 
@@ -199,7 +204,7 @@ def _members(raw: object, names: Collection[str], where: str) -> dict[str, Any]:
 
 def _items(members: dict[str, Any], key: str, kind: type[T], where: str) -> list[T]:
     items = _checked(members.get(key, []), list, f"{where}.{key}")
-    return [_checked(one, kind, f"{where}.{key}[{index}]") for index, one in enumerate(items)]
+    return [_checked(item, kind, f"{where}.{key}[{index}]") for index, item in enumerate(items)]
 
 
 def _checked(value: object, kind: type[T], where: str) -> T:
@@ -214,8 +219,10 @@ def _formatted(value: object, indent: str = "", label: str = "") -> str:
     if len(line) < _WIDTH or not isinstance(value, dict | list):
         return line
     if isinstance(value, dict):
-        parts = [_formatted(one, f"{indent}  ", f"{json.dumps(k)}: ") for k, one in value.items()]
+        parts = [
+            _formatted(member, f"{indent}  ", f"{json.dumps(k)}: ") for k, member in value.items()
+        ]
     else:
-        parts = [_formatted(one, f"{indent}  ") for one in value]
+        parts = [_formatted(item, f"{indent}  ") for item in value]
     opening, closing = ("{", "}") if isinstance(value, dict) else ("[", "]")
     return f"{indent}{label}{opening}\n" + ",\n".join(parts) + f"\n{indent}{closing}"

@@ -41,7 +41,7 @@ def renames(writer: Schema, reader: Schema) -> Iterator[str]:
     """Describe each object that both loses and gains fields."""
     for prefix, names, unread in field_changes(writer, reader).unwritten:
         if unread:
-            yield _describe([prefix + one for one in names], [prefix + one for one in unread])
+            yield _describe([prefix + name for name in names], [prefix + name for name in unread])
 
 
 def losses(revision: Revision, reader: Schema, upcasters: Sequence[Upcaster]) -> Iterator[str]:
@@ -84,20 +84,20 @@ class _UpcasterTrial:
         self._written = _fields(self._samples, self._writer)
         self._read = _fields(self._results, reader)
         self._nondeterministic_paths = self._differences(self._upcast(self._samples))
-        undeclared = {one.name for one in self._read if not one.is_declared}
-        has_typo = not undeclared <= {one.name for one in self._written}
+        undeclared = {field.name for field in self._read if not field.is_declared}
+        has_typo = not undeclared <= {field.name for field in self._written}
         self._sets_only_declared_fields = bool(self._differences(self._samples)) and not has_typo
 
     def replaced_by_defaults(self) -> Iterator[str]:
         """Describe the dropped fields, and those that get no value while another has no effect."""
         unset = _unset(self._read) - _unset(self._written) - _RESTORED
-        present = {one.path for one in self._read if one.name in one.owner}
-        dropped = (unset - present) & {one.path for one in self._written if one.is_declared}
+        present = {field.path for field in self._read if field.name in field.owner}
+        dropped = (unset - present) & {field.path for field in self._written if field.is_declared}
         if dropped:
             yield f"the upcaster drops {', '.join(sorted(dropped))}, so defaults replace the values"
-        leaves = {one.path for one in self._written if one.is_declared and one.is_leaf}
-        leaves -= {one.path for one in self._written if not one.is_leaf}
-        kept = {one.path for one in self._read if one.is_declared and one.value is not None}
+        leaves = {field.path for field in self._written if field.is_declared and field.is_leaf}
+        leaves -= {field.path for field in self._written if not field.is_leaf}
+        kept = {field.path for field in self._read if field.is_declared and field.value is not None}
         sources = leaves - kept - dropped - _unset(self._written) - _RESTORED
         yield from self._missed_renames(sorted(sources), sorted(unset - dropped))
 
@@ -113,7 +113,7 @@ class _UpcasterTrial:
             ]
             kept = [old for old, new in pairs if old == new]
             suspects = moved if len(kept) == len(pairs) else kept
-            yield from [moved[one] for one in suspects if one in moved][:1]
+            yield from [moved[suspect] for suspect in suspects if suspect in moved][:1]
 
     def _with_accepted_values(
         self, example: dict[str, Any], sample: dict[str, Any]
@@ -133,21 +133,23 @@ class _UpcasterTrial:
         def object_of(path: str) -> str:
             return max(filter(path.startswith, objects), key=len, default="")
 
-        name_of = {one.path: one.name for one in self._written + self._read}
+        name_of = {field.path: field.name for field in self._written + self._read}
         for parent in sorted(set(map(object_of, unset))):
-            targets = [it for it in unset if object_of(it) == parent]
-            names = {name_of[it] for it in targets}
-            related = [it for it in sources if object_of(it) == parent or name_of[it] in names]
-            if lost := [it for it in related if not self._is_used(it)]:
+            targets = [path for path in unset if object_of(path) == parent]
+            names = {name_of[path] for path in targets}
+            related = [
+                path for path in sources if object_of(path) == parent or name_of[path] in names
+            ]
+            if lost := [path for path in related if not self._is_used(path)]:
                 yield _describe(targets, lost)
 
     def _is_used(self, path: str) -> bool:
         """Return whether removing or altering a field changes what the class reads."""
         for vary in (_remove, _alter):
             samples = _copied(self._samples)
-            for one in _fields(samples, self._writer):
-                if one.path == path and one.value is not None:
-                    vary(one)
+            for field in _fields(samples, self._writer):
+                if field.path == path and field.value is not None:
+                    vary(field)
             try:
                 results = self._upcast(samples)
             except Exception:  # noqa: BLE001  # an upcaster reads the field, but may discard it
@@ -198,24 +200,27 @@ def _alter(field: _Field) -> None:
 
 def _fields(payloads: Sequence[Any], schema: Schema) -> list[_Field]:
     """Return the fields at any depth, with paths like ``lines[].sku`` or ``payment(Card).id``."""
-    return [field for one in payloads for field in _fields_in(one, schema, schema, "")]
+    return [field for payload in payloads for field in _fields_in(payload, schema, schema, "")]
 
 
 def _fields_in(value: object, schema: Schema, root: Schema, path: str) -> Iterator[_Field]:
-    for one in alternatives_of(schema, root):
-        if isinstance(value, list | tuple) and (items := one.get("items")):
+    for variant in alternatives_of(schema, root):
+        if isinstance(value, list | tuple) and (items := variant.get("items")):
             schemas = items if isinstance(items, list) else [items] * len(value)
             for item, of_item in zip(value, schemas, strict=False):
                 yield from _fields_in(item, of_item, root, f"{path}[]")
-        elif isinstance(value, dict) and "propertyNames" in one:
+        elif isinstance(value, dict) and "propertyNames" in variant:
             for item in value.values():
-                yield from _fields_in(item, one["additionalProperties"], root, f"{path}[]")
+                yield from _fields_in(item, variant["additionalProperties"], root, f"{path}[]")
         elif (
             isinstance(value, dict)
-            and "properties" in one
-            and tag_of(one) in (None, value.get(TAG))
+            and "properties" in variant
+            and tag_of(variant) in (None, value.get(TAG))
         ):
-            declared, parent = one["properties"], f"{path}({tag})" if (tag := tag_of(one)) else path
+            declared, parent = (
+                variant["properties"],
+                f"{path}({tag})" if (tag := tag_of(variant)) else path,
+            )
             for name in (declared | value).keys() - {TAG}:
                 own = f"{parent}.{name}".removeprefix(".")
                 field = declared.get(name, {})
@@ -227,20 +232,20 @@ def _fields_in(value: object, schema: Schema, root: Schema, path: str) -> Iterat
 
 
 def _parents(fields: Sequence[_Field]) -> set[str]:
-    return {one.path.removesuffix(one.name) for one in fields if one.is_declared}
+    return {field.path.removesuffix(field.name) for field in fields if field.is_declared}
 
 
 def _unset(fields: Sequence[_Field]) -> set[str]:
     """Return the declared fields that are absent or null in every payload."""
-    declared = {one.path for one in fields if one.is_declared}
-    return declared - {one.path for one in fields if one.value is not None}
+    declared = {field.path for field in fields if field.is_declared}
+    return declared - {field.path for field in fields if field.value is not None}
 
 
 def _leaf_values(fields: Sequence[_Field]) -> dict[str, list[Any]]:
     values: dict[str, list[Any]] = {}
-    for one in fields:
-        if one.is_declared and one.is_leaf:
-            values.setdefault(one.path, []).append(one.value)
+    for field in fields:
+        if field.is_declared and field.is_leaf:
+            values.setdefault(field.path, []).append(field.value)
     return values
 
 
@@ -254,9 +259,9 @@ def _values_at(path: str, payloads: Sequence[Any]) -> list[Any]:
 
 def _children(value: object, step: str) -> list[Any]:
     if isinstance(value, list | tuple):
-        return [one for index, one in enumerate(value) if step in ("[]", f"[{index}]")]
+        return [child for index, child in enumerate(value) if step in ("[]", f"[{index}]")]
     if not isinstance(value, dict):
         return []
     if step == "[key]":
         return list(value)
-    return [one for key, one in value.items() if step in ("[]", key)]
+    return [child for key, child in value.items() if step in ("[]", key)]

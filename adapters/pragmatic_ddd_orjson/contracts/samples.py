@@ -32,7 +32,9 @@ def samples_of(schema: Schema) -> list[Any]:
     for _ in definitions:  # each round finds a finite value of at least one more recursive type
         for name, definition in definitions.items():
             smallest[name] = smallest[name] or _values(definition, smallest)[:1]
-    return _values(schema, {name: _values(one, smallest) for name, one in definitions.items()})
+    return _values(
+        schema, {name: _values(definition, smallest) for name, definition in definitions.items()}
+    )
 
 
 def fill_gaps(example: object, sample: object) -> object:
@@ -43,7 +45,9 @@ def fill_gaps(example: object, sample: object) -> object:
         case list(items), list(others) if others:
             return list(map(fill_gaps, items, itertools.cycle(others)))
         case dict(fields), dict(generated) if fields.get(TAG) == generated.get(TAG):
-            return fields | {key: fill_gaps(fields.get(key), it) for key, it in generated.items()}
+            return fields | {
+                key: fill_gaps(fields.get(key), member) for key, member in generated.items()
+            }
     return example
 
 
@@ -67,7 +71,9 @@ def _objects(schema: Schema, known: _Known) -> list[Any]:
         entries = _rows([schema["propertyNames"], schema["additionalProperties"]], known)
         return [*({key: value} for key, value in entries), {}]
     fields = schema["properties"]
-    fewest = {name: one for name, one in fields.items() if name not in schema.get(OMITTABLE, ())}
+    fewest = {
+        name: field for name, field in fields.items() if name not in schema.get(OMITTABLE, ())
+    }
     return [
         dict(zip(present, row, strict=True))
         for present in ([fields, fewest] if OMITTABLE in schema else [fields])
@@ -77,7 +83,7 @@ def _objects(schema: Schema, known: _Known) -> list[Any]:
 
 def _rows(schemas: Sequence[Schema], known: _Known) -> list[list[Any]]:
     """Return the fewest rows in which every value of each schema occurs."""
-    columns = [_values(one, known) for one in schemas]
+    columns = [_values(schema, known) for schema in schemas]
     count = max(map(len, columns), default=1) if all(columns) else 0
     return [[column[index % len(column)] for column in columns] for index in range(count)]
 

@@ -12,7 +12,9 @@ MINUTE = dt.timedelta(minutes=1)
 
 
 def refunds(outbox: OutboxTester) -> list[str]:
-    return [one.aggregate_id for one in outbox.committed() if isinstance(one, PaymentRefunded)]
+    return [
+        event.aggregate_id for event in outbox.committed() if isinstance(event, PaymentRefunded)
+    ]
 
 
 def test_order_that_is_paid_in_time_is_shipped(client: TestClient, outbox: OutboxTester) -> None:

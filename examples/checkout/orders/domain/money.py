@@ -14,13 +14,13 @@ _CENT = Decimal("0.01")
 class CurrencyMismatchError(DomainError):
     """Amounts in different currencies cannot be added."""
 
-    def __init__(self, one: str, other: str) -> None:
-        super().__init__(one, other)
-        self.one = one
-        self.other = other
+    def __init__(self, currency: str, other_currency: str) -> None:
+        super().__init__(currency, other_currency)
+        self.currency = currency
+        self.other_currency = other_currency
 
     def __str__(self) -> str:
-        return f"cannot add {self.other} to {self.one}"
+        return f"cannot add {self.other_currency} to {self.currency}"
 
 
 def _whole_cents(_: object, attribute: "attrs.Attribute[Decimal]", value: Decimal) -> None:
