@@ -24,9 +24,9 @@ def confirm(event_id: str, outcomes: Sequence[SubscriberOutcome]) -> None:
         EventPublishError: At least one subscriber failed. The message lists all failures.
         InboxOutageError: The same, but it uses no attempt, because an inbox was unavailable.
     """
-    failures = [each for each in outcomes if each.outcome is Outcome.FAILED]
+    failures = [result for result in outcomes if result.outcome is Outcome.FAILED]
     if failures:
-        is_outage = any(isinstance(each.error, InboxUnavailableError) for each in failures)
+        is_outage = any(isinstance(failure.error, InboxUnavailableError) for failure in failures)
         kind = InboxOutageError if is_outage else EventPublishError
         raise kind(event_id, TOPIC, summary(failures)) from cause(failures)
 

@@ -115,7 +115,7 @@ class InMemoryWatermarkInbox:
     def _handle_late(
         self, arrival: Arrival, handler: Handler, ranges: list[SkippedRange]
     ) -> Handling:
-        skipped = next((each for each in ranges if place_of(arrival) in each), None)
+        skipped = next((span for span in ranges if place_of(arrival) in span), None)
         if not admits(skipped, arrival):
             return Handling.REPEATED
         _execute(self.transactions, handler)

@@ -257,11 +257,11 @@ class OutboxRows:
     ) -> None:
         """Select a row and the successors that were passed over because they were due earlier."""
         lane = self._unsent[row.message.aggregate]
-        for each in lane[cursors.next_of(row.message.aggregate) :]:
-            was_met = each is row or each in passed_over
-            if not was_met or each.has_owner != row.has_owner or not self._is_next(each, cursors):
+        for other in lane[cursors.next_of(row.message.aggregate) :]:
+            was_met = other is row or other in passed_over
+            if not was_met or other.has_owner != row.has_owner or not self._is_next(other, cursors):
                 break
-            taken.append(each)
+            taken.append(other)
             cursors.advance(row.message.aggregate)
 
     def _is_next(self, row: OutboxRow, cursors: "_Cursors") -> bool:

@@ -94,22 +94,22 @@ class InMemoryOutboxStore:
 
     def mark_sent(self, delivered: Sequence[Delivered]) -> int:
         with self.transactions.lock:
-            return sum(self._mark_sent(each) for each in delivered)
+            return sum(self._mark_sent(sent) for sent in delivered)
 
     def release(self, claimed: Sequence[ClaimedMessage]) -> int:
         with self.transactions.lock:
-            owned = [row for each in claimed if (row := self._owned(each)) is not None]
+            owned = [row for claim in claimed if (row := self._owned(claim)) is not None]
             for row in owned:
                 row.release(self.clock.now())
             return len(owned)
 
     def retry_later(self, failed: Sequence[FailedTry]) -> int:
         with self.transactions.lock:
-            return sum(self._fail(each, OutboxStatus.PENDING) for each in failed)
+            return sum(self._fail(failure, OutboxStatus.PENDING) for failure in failed)
 
     def mark_failed(self, failed: Sequence[FailedTry]) -> int:
         with self.transactions.lock:
-            return sum(self._fail(each, OutboxStatus.FAILED) for each in failed)
+            return sum(self._fail(failure, OutboxStatus.FAILED) for failure in failed)
 
     def tidy(self) -> int:
         with self.transactions.lock:
@@ -178,7 +178,7 @@ class InMemoryOutboxStore:
         with self.transactions.lock:
             self._check_new(messages)
             staged = transaction.staged_for(self, lambda: StagedRows(self._rows))
-            return [self._insert(each, reservation, staged, begun) for each in messages]
+            return [self._insert(message, reservation, staged, begun) for message in messages]
 
     def _check_new(self, messages: Sequence[OutboxMessage]) -> None:
         seen = {row.message.message_id for row in self._uncommitted()}
@@ -215,7 +215,7 @@ class InMemoryOutboxStore:
         current = self.transactions.current
         transactions = self.transactions.others() + ([] if current is None else [current])
         staged = [transaction.peek(self) for transaction in transactions]
-        return [row for each in staged if isinstance(each, StagedRows) for row in each.rows]
+        return [row for writes in staged if isinstance(writes, StagedRows) for row in writes.rows]
 
     def _claim_rows(self, rows: Sequence[OutboxRow], lease: dt.timedelta) -> list[ClaimedMessage]:
         token = secrets.token_hex(16)
@@ -289,7 +289,7 @@ def _wake_successors(rows: OutboxRows, aggregate: tuple[str, str], now: dt.datet
 
 def _waits_behind_a_dead_letter(rows: OutboxRows, row: OutboxRow) -> bool:
     lane = rows.unsent_of(row.message.aggregate)
-    return any(each.status is OutboxStatus.FAILED and each.id < row.id for each in lane)
+    return any(other.status is OutboxStatus.FAILED and other.id < row.id for other in lane)
 
 
 def _dead_letters(rows: OutboxRows, *, after_id: int) -> list[OutboxRow]:

@@ -313,7 +313,7 @@ class ThreadPoolEventManager(EventManagerBase):
         outcomes = [
             self._calls.call(root, event) for root in roots if root.delivery is Delivery.IMMEDIATE
         ]
-        for failed in (one for one in outcomes if one.error is not None):
+        for failed in (outcome for outcome in outcomes if outcome.error is not None):
             record_metric(
                 self.metrics.consume_failed, event.event_type, failed.subscriber.code, final=False
             )

@@ -96,7 +96,7 @@ class InMemoryTransactionOperations:
 
     def others(self) -> list[InMemoryTransaction]:
         """Return the open transactions of other threads; hold ``lock`` while using them."""
-        return [each for each in self._open if each is not self.current]
+        return [transaction for transaction in self._open if transaction is not self.current]
 
     def _execute_outermost(self, work: Callable[[], T]) -> T:
         transaction = InMemoryTransaction()

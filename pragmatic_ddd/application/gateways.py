@@ -66,7 +66,7 @@ def _check_exception_types(
     _: object, attribute: "attrs.Attribute[Failures]", value: object
 ) -> None:
     if not isinstance(value, tuple) or not all(
-        isinstance(each, type) and issubclass(each, Exception) for each in value
+        isinstance(kind, type) and issubclass(kind, Exception) for kind in value
     ):
         raise TypeError(f"{attribute.name} = {value!r}: expected a tuple of exception classes")
 

@@ -52,18 +52,18 @@ class HealthReport:
     @property
     def is_live(self) -> bool:
         """Whether every component is live."""
-        return all(one.is_live for one in self.components.values())
+        return all(component.is_live for component in self.components.values())
 
     @property
     def is_ready(self) -> bool:
         """Whether every component is ready."""
-        return all(one.is_ready for one in self.components.values())
+        return all(component.is_ready for component in self.components.values())
 
     def as_dict(self) -> dict[str, object]:
         """Return the report as JSON-compatible values."""
         components = {
-            name: {"live": one.is_live, "ready": one.is_ready, "detail": one.detail}
-            for name, one in self.components.items()
+            name: {"live": state.is_live, "ready": state.is_ready, "detail": state.detail}
+            for name, state in self.components.items()
         }
         return {"live": self.is_live, "ready": self.is_ready, "components": components}
 
@@ -79,4 +79,4 @@ def consumer_health(thread: threading.Thread | None, *, is_reconnecting: bool) -
 
 def least_healthy(states: Iterable[ComponentHealth]) -> ComponentHealth:
     """Return the worst of several states; of equally good ones, the first."""
-    return min(states, key=lambda one: (one.is_live, one.is_ready))
+    return min(states, key=lambda state: (state.is_live, state.is_ready))

@@ -74,7 +74,7 @@ def _copier(kind: type[Any]) -> _Copier | None:
     if attrs.has(kind):
         names = list(attrs.fields_dict(kind))
     elif dataclasses.is_dataclass(kind):
-        names = [each.name for each in dataclasses.fields(kind)]
+        names = [field.name for field in dataclasses.fields(kind)]
     elif is_hashable and is_pydantic_model(kind):  # a frozen model may still hold a list
         names, is_frozen = list(kind.model_fields), kind.model_config.get("frozen", False)
     else:

@@ -120,11 +120,11 @@ class TriggeredOperations:
 
     def has_all_operations(self, *operations: EntityOperation | str) -> bool:
         """Return whether all given operations were recorded; ``True`` without arguments."""
-        return all(self.has_operation(one) for one in operations)
+        return all(self.has_operation(operation) for operation in operations)
 
     def has_any_operation(self, *operations: EntityOperation | str) -> bool:
         """Return whether any given operation was recorded; ``False`` without arguments."""
-        return any(self.has_operation(one) for one in operations)
+        return any(self.has_operation(operation) for operation in operations)
 
 
 def code_of(operation: EntityOperation | str) -> str:

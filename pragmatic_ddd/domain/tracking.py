@@ -170,7 +170,7 @@ class TrackedList(list[ItemT], Generic[ItemT]):
     @property
     def loaded(self) -> tuple[ItemT, ...]:
         """The originally loaded objects, including any in-place changes made since."""
-        return tuple(each.item for each in self._loaded)
+        return tuple(original.item for original in self._loaded)
 
     def changes(self) -> Changes[int, ItemT]:
         """Return the changes since loading, by index. Every item is compared.
@@ -182,14 +182,18 @@ class TrackedList(list[ItemT], Generic[ItemT]):
         origins = _origins(self._loaded, now)
         kept = set(origins.values())
         return Changes(
-            added={index: each.item for index, each in enumerate(now) if index not in origins},
+            added={
+                index: current.item for index, current in enumerate(now) if index not in origins
+            },
             updated={
                 index: now[index].item
                 for index, origin in origins.items()
                 if now[index].state != self._loaded[origin].state
             },
             removed={
-                index: each.item for index, each in enumerate(self._loaded) if index not in kept
+                index: original.item
+                for index, original in enumerate(self._loaded)
+                if index not in kept
             },
             moved={origin: index for index, origin in origins.items() if index != origin},
         )
@@ -231,16 +235,16 @@ def _origins(
     """
     origins = {
         index: index
-        for index, (original, each) in enumerate(zip(loaded, now, strict=False))
-        if original.key == each.key
+        for index, (original, current) in enumerate(zip(loaded, now, strict=False))
+        if original.key == current.key
     }
     unmatched: defaultdict[object, deque[int]] = defaultdict(deque)
     for index, original in enumerate(loaded):
         if index not in origins:
             unmatched[original.key].append(index)
-    for index, each in enumerate(now):
-        if index not in origins and unmatched[each.key]:
-            origins[index] = unmatched[each.key].popleft()
+    for index, current in enumerate(now):
+        if index not in origins and unmatched[current.key]:
+            origins[index] = unmatched[current.key].popleft()
     return origins
 
 
@@ -266,7 +270,7 @@ class TrackedDict(dict[KeyT, ItemT], Generic[KeyT, ItemT]):
     @property
     def loaded(self) -> Mapping[KeyT, ItemT]:
         """The originally loaded objects, including any in-place changes made since."""
-        return {key: each.item for key, each in self._loaded.items()}
+        return {key: original.item for key, original in self._loaded.items()}
 
     def changes(self) -> Changes[KeyT, ItemT]:
         """Return the changes since loading, by key. Every item is compared.
@@ -276,13 +280,15 @@ class TrackedDict(dict[KeyT, ItemT], Generic[KeyT, ItemT]):
         """
         now = self._snapshot()
         return Changes(
-            added={key: each.item for key, each in now.items() if key not in self._loaded},
+            added={key: current.item for key, current in now.items() if key not in self._loaded},
             updated={
-                key: each.item
-                for key, each in now.items()
-                if key in self._loaded and each.state != self._loaded[key].state
+                key: current.item
+                for key, current in now.items()
+                if key in self._loaded and current.state != self._loaded[key].state
             },
-            removed={key: each.item for key, each in self._loaded.items() if key not in self},
+            removed={
+                key: original.item for key, original in self._loaded.items() if key not in self
+            },
         )
 
     def accept_changes(self) -> None:

@@ -102,7 +102,7 @@ class BroadcastMessengerContract(ContractSuite):
         messenger.send(destinations[0], envelope)
         messenger.send(destinations[0], envelope)
 
-        assert {each.message_id for each in received(destinations[0], 1)} == {envelope.message_id}
+        assert {copy.message_id for copy in received(destinations[0], 1)} == {envelope.message_id}
 
     def test_blank_topic_is_rejected(self, messenger: IBroadcastMessenger) -> None:
         with pytest.raises(ValueError, match="topic"):

@@ -373,7 +373,8 @@ class EventSubscribingContract(EventManagerBinding):
             with pytest.raises(SubscriptionError, match=f"'?{code}"):
                 self._subscribe(manager, calls, code, depends_on=[waits_for])
 
-        assert [one.code for one in manager.subscribers()[ParcelSent.event_type]] == ["a", "b"]
+        registered = manager.subscribers()[ParcelSent.event_type]
+        assert [subscriber.code for subscriber in registered] == ["a", "b"]
 
     def test_start_fails_if_a_dependency_is_not_registered(
         self, manager: IEventManager, calls: SubscriberCalls
@@ -408,7 +409,8 @@ class EventSubscribingContract(EventManagerBinding):
         self._subscribe(manager, calls, "pay", depends_on=["pick"])
 
         name = ParcelSent.event_type
-        assert [one.code for one in manager.subscribers()[name]] == ["pick", "ship", "pay"]
+        registered = manager.subscribers()[name]
+        assert [subscriber.code for subscriber in registered] == ["pick", "ship", "pay"]
         edges = {("pick", "ship"), ("pay", "ship"), ("pick", "pay")}
         assert set(manager.dependencies()[name]) == edges
 

@@ -44,7 +44,7 @@ class FeatureToggleContract(ContractSuite):
         assert toggle.is_enabled(OFF, subject_id=subject_id) is False
 
     def test_half_rollout_includes_about_half_of_the_subjects(self, toggle: IFeatureToggle) -> None:
-        included = sum(toggle.is_enabled(HALF, subject_id=each) for each in _SUBJECTS)
+        included = sum(toggle.is_enabled(HALF, subject_id=subject) for subject in _SUBJECTS)
 
         assert len(_SUBJECTS) * 0.25 < included < len(_SUBJECTS) * 0.75
 
@@ -53,12 +53,12 @@ class FeatureToggleContract(ContractSuite):
 
     def test_rollout_gives_the_same_result_in_every_thread(self, toggle: IFeatureToggle) -> None:
         def results(_: int) -> list[bool]:
-            return [toggle.is_enabled(HALF, subject_id=each) for each in _SUBJECTS]
+            return [toggle.is_enabled(HALF, subject_id=subject) for subject in _SUBJECTS]
 
         with ThreadPoolExecutor(4) as pool:
             first, *others = pool.map(results, range(8))
 
-        assert all(each == first for each in others)
+        assert all(other == first for other in others)
 
     def test_error_names_an_unknown_feature(self, toggle: IFeatureToggle) -> None:
         with pytest.raises(ValueError, match="test-of"):

@@ -45,7 +45,7 @@ class IdSegmentAllocatorContract(ContractSuite):
 
         segments = [allocator.allocate(SEQUENCE, size=size) for size in sizes]
 
-        assert [each.size for each in segments] == sizes
+        assert [segment.size for segment in segments] == sizes
         assert _gaps_and_overlaps(segments, first=1) == []
 
     def test_sequences_are_independent(self, allocator: IIdSegmentAllocator) -> None:
@@ -60,7 +60,7 @@ class IdSegmentAllocatorContract(ContractSuite):
             return [allocator.allocate(SEQUENCE, size=number + 1) for _ in range(5)]
 
         with ThreadPoolExecutor(8) as pool:
-            segments = [each for some in pool.map(allocate_some, range(8)) for each in some]
+            segments = [segment for some in pool.map(allocate_some, range(8)) for segment in some]
 
         assert len(segments) == 40
         assert _gaps_and_overlaps(segments, first=1) == []
@@ -118,7 +118,7 @@ class IdSegmentAllocatorContract(ContractSuite):
 def _gaps_and_overlaps(segments: list[IdSegment], *, first: int) -> list[str]:
     """Describe the gaps and overlaps between the segments."""
     expected, flaws = first, []
-    for segment in sorted(segments, key=lambda each: each.first):
+    for segment in sorted(segments, key=lambda segment: segment.first):
         if segment.first != expected:
             flaws.append(f"expected a segment starting at {expected}, got {segment}")
         expected = segment.last + 1

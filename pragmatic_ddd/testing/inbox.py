@@ -204,7 +204,7 @@ class InboxContract(ContractSuite):
             ]
 
         with ThreadPoolExecutor(4) as pool:
-            results = [one for some in pool.map(deliver_all, (0, 0, 3, 6)) for one in some]
+            results = [result for some in pool.map(deliver_all, (0, 0, 3, 6)) for result in some]
 
         assert results.count(Handling.HANDLED) == len(names)
         assert results.count(Handling.REPEATED) == 3 * len(names)
@@ -224,7 +224,7 @@ class InboxContract(ContractSuite):
                 pool.submit(ground.inbox().handle, an_arrival(of=of), meet) for of in ("1", "2")
             ]
 
-            assert [one.result(_TIMEOUT_SECONDS) for one in calls] == [Handling.HANDLED] * 2
+            assert [call.result(_TIMEOUT_SECONDS) for call in calls] == [Handling.HANDLED] * 2
 
 
 def _do_nothing(_: object) -> None: ...

@@ -41,7 +41,7 @@ def a_reservation(grace: dt.timedelta = A_MINUTE) -> Reservation:
 
 def delivered(*claimed: ClaimedMessage, receipt: str = "receipt") -> list[Delivered]:
     """Return a successful result for each claimed message."""
-    return [Delivered(claimed=each, receipt=receipt) for each in claimed]
+    return [Delivered(claimed=claim, receipt=receipt) for claim in claimed]
 
 
 def failed(
@@ -52,10 +52,11 @@ def failed(
 ) -> list[FailedTry]:
     """Return a failed result for each claimed message."""
     return [
-        FailedTry(claimed=each, error=error, counted=counted, retry_in=retry_in) for each in claimed
+        FailedTry(claimed=claim, error=error, counted=counted, retry_in=retry_in)
+        for claim in claimed
     ]
 
 
 def message_ids(claimed: list[ClaimedMessage]) -> list[str]:
     """Return the ids of the messages, in order."""
-    return [each.message.message_id for each in claimed]
+    return [claim.message.message_id for claim in claimed]

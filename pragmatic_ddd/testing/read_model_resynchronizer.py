@@ -145,8 +145,8 @@ class ReadModelResynchronizerContract(ContractSuite):
         aggregates: IUnheardAggregates,
         write_view: Callable[[str, int], object],
     ) -> None:
-        for one in ("behind", "missing", "mine"):
-            aggregates.save(one)
+        for view_id in ("behind", "missing", "mine"):
+            aggregates.save(view_id)
         write_view("behind", 1)
         aggregates.save("behind")
         write_view("of nobody", 4)
@@ -154,4 +154,4 @@ class ReadModelResynchronizerContract(ContractSuite):
         resynchronizer.resynchronize("mine")
 
         others = ("behind", "missing", "of nobody")
-        assert [views.version_of(one) for one in others] == [1, None, 4]
+        assert [views.version_of(view_id) for view_id in others] == [1, None, 4]

@@ -59,7 +59,7 @@ class ReadModelVersionResolverContract(ContractSuite):
         write_view("o1", 3)
         write_view("o2", 5)
 
-        assert [views.version_of(one) for one in ("o1", "o2", "o")] == [3, 5, None]
+        assert [views.version_of(view_id) for view_id in ("o1", "o2", "o")] == [3, 5, None]
 
     def test_a_view_that_was_removed_has_no_version(
         self,
@@ -72,4 +72,4 @@ class ReadModelVersionResolverContract(ContractSuite):
 
         remove_view("o1")
 
-        assert [views.version_of(one) for one in ("o1", "o2")] == [None, 5]
+        assert [views.version_of(view_id) for view_id in ("o1", "o2")] == [None, 5]

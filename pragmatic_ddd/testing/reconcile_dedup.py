@@ -48,8 +48,8 @@ class ReconcileDedupContract(ContractSuite):
     def test_views_are_tracked_per_read_model_and_id(self, dedup: IReconcileDedup) -> None:
         asked = [("orders", "o1"), ("orders", "o2"), ("invoices", "o1"), ("orders", 1)]
 
-        assert [dedup.begin(*each) for each in asked] == [True] * len(asked)
-        assert [dedup.begin(*each) for each in asked] == [False] * len(asked)
+        assert [dedup.begin(*view) for view in asked] == [True] * len(asked)
+        assert [dedup.begin(*view) for view in asked] == [False] * len(asked)
 
     def test_forget_resets_only_the_given_view(self, dedup: IReconcileDedup) -> None:
         for read_model in ("orders", "invoices"):

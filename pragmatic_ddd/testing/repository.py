@@ -99,8 +99,12 @@ class RepositoryContract(ContractSuite):
 
     def test_unknown_id_is_not_found(self, in_transaction: InTransaction) -> None:
         def look(wallets: Wallets) -> tuple[object, bool, int | None]:
-            one = "nobody's"
-            return wallets.find_by_id(one), wallets.exists_by_id(one), wallets.current_version(one)
+            unknown = "nobody's"
+            return (
+                wallets.find_by_id(unknown),
+                wallets.exists_by_id(unknown),
+                wallets.current_version(unknown),
+            )
 
         assert in_transaction(look) == (None, False, None)
 
@@ -195,11 +199,8 @@ class RepositoryContract(ContractSuite):
             in_transaction(write_and_fail)
 
         ids = ("new", "kept", "removed")
-        assert in_transaction(lambda wallets: [wallets.current_version(one) for one in ids]) == [
-            None,
-            1,
-            1,
-        ]
+        versions = in_transaction(lambda wallets: list(map(wallets.current_version, ids)))
+        assert versions == [None, 1, 1]
         assert found_wallet(in_transaction, "kept").coins == 3
 
     def test_inserting_a_duplicate_id_fails(self, in_transaction: InTransaction) -> None:
@@ -239,10 +240,10 @@ class RepositoryContract(ContractSuite):
 
     def test_object_of_another_type_is_rejected(self, in_transaction: InTransaction) -> None:
         wrong: list[object] = ["w1", _Purse(id="p1")]
-        for one in wrong:
+        for non_wallet in wrong:
             for write in (insert_wallet, save_wallet, update_wallet, remove_wallet):
                 with pytest.raises(TypeError, match=r"aggregate = .*: (expected|give) a "):
-                    in_transaction(write(one))  # type: ignore[arg-type]  # deliberately invalid
+                    in_transaction(write(non_wallet))  # type: ignore[arg-type]  # deliberately invalid
 
     def test_writing_a_stale_version_raises_concurrency_error(
         self, in_transaction: InTransaction
@@ -291,7 +292,7 @@ class RepositoryContract(ContractSuite):
             else:
                 outcomes.append(True)
 
-        threads = [threading.Thread(target=race, args=(one,)) for one in range(len(racers))]
+        threads = [threading.Thread(target=race, args=(number,)) for number in range(len(racers))]
         for thread in threads:
             thread.start()
         for thread in threads:

@@ -278,13 +278,13 @@ REFUSALS: list[tuple[str, object, str]] = [
 def shape(value: object) -> object:
     """Return nested types and exact forms, exposing differences that ``==`` ignores (1.0, 1.00)."""
     if attrs.has(type(value)) or dataclasses.is_dataclass(value):
-        return type(value), [shape(each) for each in _parts(value)]
+        return type(value), [shape(part) for part in _parts(value)]
     if isinstance(value, dict):
-        return dict, [(shape(key), shape(each)) for key, each in value.items()]
+        return dict, [(shape(key), shape(member)) for key, member in value.items()]
     if isinstance(value, (list, tuple)):
-        return type(value), [shape(each) for each in value]
+        return type(value), [shape(member) for member in value]
     if isinstance(value, (set, frozenset)):
-        return type(value), {shape(each) for each in value}
+        return type(value), {shape(member) for member in value}
     if isinstance(value, dt.datetime):
         return dt.datetime, value.replace(tzinfo=None), value.utcoffset()
     return type(value), repr(value)

@@ -167,7 +167,7 @@ class UnitOfWorkContract(ContractSuite):
                     account.deposit(amount)
                 work.commit()
 
-        positions = [(one.aggregate_version, one.event_index) for one in stored_messages()]
+        positions = [(row.aggregate_version, row.event_index) for row in stored_messages()]
         assert positions == [(1, 0), (2, 0), (2, 1), (3, 0)]
         assert self._balance(units_of_work, "a1") == 18
 
@@ -180,7 +180,7 @@ class UnitOfWorkContract(ContractSuite):
                 work.get(self.account_type, "a1").quote(0.5)
                 work.commit()
 
-        assert [one.aggregate_version for one in stored_messages()] == [1, 2, 3]
+        assert [message.aggregate_version for message in stored_messages()] == [1, 2, 3]
 
     def test_adding_a_loaded_aggregate_stores_a_change_without_an_event(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
@@ -284,7 +284,7 @@ class UnitOfWorkContract(ContractSuite):
             with pytest.raises(ConcurrencyError):
                 second.commit()
 
-        assert [one.aggregate_version for one in stored_messages()] == [1, 2]
+        assert [message.aggregate_version for message in stored_messages()] == [1, 2]
         assert self._balance(units_of_work, "a1") == 1
 
     def test_without_a_commit_nothing_is_stored(
@@ -333,7 +333,7 @@ class UnitOfWorkContract(ContractSuite):
             work.add(account)
             work.commit()
 
-        assert [one.event_type for one in stored_messages()] == ["contract.account.opened"]
+        assert [message.event_type for message in stored_messages()] == ["contract.account.opened"]
 
     def test_a_new_aggregate_survives_a_failed_commit_and_is_stored_once(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
@@ -415,7 +415,7 @@ class UnitOfWorkContract(ContractSuite):
             assert account.balance == 0
             work.commit()
 
-        assert [one.aggregate_version for one in stored_messages()] == [1, 2]
+        assert [message.aggregate_version for message in stored_messages()] == [1, 2]
         assert self._balance(units_of_work, "a1") == 4
 
     def test_new_aggregate_registered_without_logic_or_rules_is_stored(
@@ -438,7 +438,7 @@ class UnitOfWorkContract(ContractSuite):
             work.register(account, rule=ACCOUNT_RULES, logic=deposit_4)
             work.commit()
 
-        positions = [(one.aggregate_version, one.event_index) for one in stored_messages()]
+        positions = [(row.aggregate_version, row.event_index) for row in stored_messages()]
         assert positions == [(1, 0), (2, 0), (2, 1)]
         assert self._balance(units_of_work, "a1") == 8
 
@@ -448,9 +448,11 @@ class UnitOfWorkContract(ContractSuite):
         self._open_account(units_of_work, "a1")
         with units_of_work() as work:
             account = work.get(self.account_type, "a1")
-            work.register(account, rule=ACCOUNT_RULES, logic=lambda one: one.deposit(-3))
+            work.register(account, rule=ACCOUNT_RULES, logic=lambda account: account.deposit(-3))
             work.register(
-                self._new_account("a2"), rule=ACCOUNT_RULES, logic=lambda one: one.deposit(1)
+                self._new_account("a2"),
+                rule=ACCOUNT_RULES,
+                logic=lambda account: account.deposit(1),
             )
             with pytest.raises(BrokenRuleAggregateError) as caught:
                 work.commit()
@@ -467,7 +469,7 @@ class UnitOfWorkContract(ContractSuite):
             work.register(
                 self._new_account("a1"),
                 rule=EntityRule(*ACCOUNT_RULES, fail_fast=True),
-                logic=lambda one: one.deposit(-3),
+                logic=lambda account: account.deposit(-3),
             )
             with pytest.raises(BrokenRuleError, match=r"-3 is below zero"):
                 work.commit()
@@ -478,7 +480,9 @@ class UnitOfWorkContract(ContractSuite):
         stops = EntityRule(*ACCOUNT_RULES, fail_fast=True)
         with units_of_work() as work:
             work.register(self._new_account("a1"), logic=deposit_and_note)
-            work.register(self._new_account("a2"), rule=stops, logic=lambda one: one.deposit(-3))
+            work.register(
+                self._new_account("a2"), rule=stops, logic=lambda account: account.deposit(-3)
+            )
             with pytest.raises(BrokenRuleError, match="the balance must be even"):
                 work.commit()
 
@@ -619,7 +623,7 @@ class UnitOfWorkContract(ContractSuite):
         self._open_account(units_of_work, "a1")
         with units_of_work() as work:
             account = work.get(self.account_type, "a1")
-            work.register(account, rule=ACCOUNT_RULES, logic=lambda one: one.deposit(-3))
+            work.register(account, rule=ACCOUNT_RULES, logic=lambda account: account.deposit(-3))
             result = work.try_commit()
 
         assert not result.is_satisfied
@@ -681,7 +685,7 @@ class UnitOfWorkContract(ContractSuite):
         account = self._new_account("a1")
         with units_of_work() as work:
             work.register(account, logic=deposit_4)
-            work.register(account, rule=ACCOUNT_RULES, logic=lambda one: one.deposit(-6))
+            work.register(account, rule=ACCOUNT_RULES, logic=lambda account: account.deposit(-6))
             result = work.try_commit()
 
         assert [error.parameters for error in result.broken_rules] == [{"balance": -2}]
@@ -740,11 +744,11 @@ class UnitOfWorkContract(ContractSuite):
         with units_of_work() as work:
             account = work.get(self.account_type, "a1")
             account.deposit(5)
-            work.register(account, logic=lambda one: one.quote(0.5))
+            work.register(account, logic=lambda account: account.quote(0.5))
             work.remove(account)
             work.commit()
 
-        positions = [(one.aggregate_version, one.event_index) for one in stored_messages()]
+        positions = [(row.aggregate_version, row.event_index) for row in stored_messages()]
         assert positions == [(1, 0), (2, 0), (2, 1)]
         with units_of_work() as work, pytest.raises(AggregateNotFoundError):
             work.get(self.account_type, "a1")

@@ -32,15 +32,15 @@ class WatermarkInboxContract(InboxContract):
     def test_consecutive_events_are_handled(self, ground: IInboxUnderTest) -> None:
         history = _history(4)
 
-        assert [_handle(ground, one) for one in history] == [Handling.HANDLED] * 4
+        assert [_handle(ground, arrival) for arrival in history] == [Handling.HANDLED] * 4
         assert ground.effects() == ["1.0", "2.0", "3.0", "4.0"]
 
     def test_events_at_or_below_the_watermark_are_dropped(self, ground: IInboxUnderTest) -> None:
         history = _history(3)
-        for one in history:
-            _handle(ground, one)
+        for arrival in history:
+            _handle(ground, arrival)
 
-        assert [_handle(ground, one) for one in history] == [Handling.REPEATED] * 3
+        assert [_handle(ground, arrival) for arrival in history] == [Handling.REPEATED] * 3
         assert len(ground.effects()) == 3
 
     def test_missing_predecessor_is_reported_as_a_gap(self, ground: IInboxUnderTest) -> None:
@@ -86,16 +86,16 @@ class WatermarkInboxContract(InboxContract):
         self, ground: IInboxUnderTest, handled: int
     ) -> None:
         history = _history(3)
-        for one in history[:handled]:
-            _handle(ground, one)
+        for arrival in history[:handled]:
+            _handle(ground, arrival)
 
         assert _handle(ground, history[-1], past_gap=True) is Handling.HANDLED
-        assert [_handle(ground, one) for one in history] == [Handling.REPEATED] * 3
+        assert [_handle(ground, arrival) for arrival in history] == [Handling.REPEATED] * 3
         assert ground.effects()[-1] == "3.0"
 
     def test_past_gap_still_drops_duplicates(self, ground: IInboxUnderTest) -> None:
-        for one in _history(2):
-            _handle(ground, one)
+        for arrival in _history(2):
+            _handle(ground, arrival)
 
         assert _handle(ground, _history(2)[0], past_gap=True) is Handling.REPEATED
 
@@ -131,8 +131,8 @@ class WatermarkInboxContract(InboxContract):
     def test_watermarks_are_tracked_per_aggregate_and_subscriber(
         self, ground: IInboxUnderTest
     ) -> None:
-        for one in _history(3):
-            _handle(ground, one)
+        for arrival in _history(3):
+            _handle(ground, arrival)
 
         assert _handle(ground, an_arrival(of="2")) is Handling.HANDLED
         assert _handle(ground, an_arrival(aggregate_type="contract.parcel")) is Handling.HANDLED
@@ -141,20 +141,20 @@ class WatermarkInboxContract(InboxContract):
 
     def test_reused_aggregate_id_starts_a_new_sequence(self, ground: IInboxUnderTest) -> None:
         old = _history(5)
-        for one in old:
-            _handle(ground, one)
+        for arrival in old:
+            _handle(ground, arrival)
         new = an_arrival(1, epoch=1, previous=a_place(5))
 
         assert _handle(ground, new) is Handling.HANDLED
         assert _handle(ground, new) is Handling.REPEATED
-        assert [_handle(ground, one) for one in old] == [Handling.REPEATED] * 5
+        assert [_handle(ground, arrival) for arrival in old] == [Handling.REPEATED] * 5
         assert len(ground.effects()) == 6
 
     def test_missing_last_event_of_the_previous_epoch_is_a_gap(
         self, ground: IInboxUnderTest
     ) -> None:
-        for one in _history(4):
-            _handle(ground, one)
+        for arrival in _history(4):
+            _handle(ground, arrival)
         new = an_arrival(1, epoch=1, previous=a_place(5))
 
         assert _handle(ground, new) == EventGap(arrival=new, last=a_place(4))
@@ -180,8 +180,8 @@ class WatermarkInboxContract(InboxContract):
     ) -> None:
         """While an event is being handled, its successor must wait or be retried."""
         history = _history(handled + 2)
-        for one in history[:handled]:
-            _handle(ground, one)
+        for arrival in history[:handled]:
+            _handle(ground, arrival)
         before, after = history[handled:]
         is_inside, may_end = threading.Event(), threading.Event()
 
@@ -207,7 +207,7 @@ class WatermarkInboxContract(InboxContract):
         if result is not Handling.HANDLED:
             assert isinstance(result, EventGap | ConcurrencyError)
             assert _handle(ground, after) is Handling.HANDLED
-        assert ground.effects() == [str(one.place) for one in history]
+        assert ground.effects() == [str(arrival.place) for arrival in history]
 
     def test_concurrent_redeliveries_preserve_the_order(self, ground: IInboxUnderTest) -> None:
         history = _history(10)
@@ -215,12 +215,12 @@ class WatermarkInboxContract(InboxContract):
         def deliver(_: int) -> None:
             waiting = list(history)
             while waiting:
-                waiting = [one for one in waiting if not _is_done(ground, one)]
+                waiting = [arrival for arrival in waiting if not _is_done(ground, arrival)]
 
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(deliver, range(4)))
 
-        assert ground.effects() == [str(one.place) for one in history]
+        assert ground.effects() == [str(arrival.place) for arrival in history]
 
 
 def _history(length: int) -> list[Arrival]:

@@ -42,7 +42,7 @@ class TestLayered(ConfigurationSourceContract):
     def source(self) -> IConfigurationSource:
         first, *others = SETTINGS.items()
         layers = [dict([first]), dict([(first[0], "covered"), *others])]
-        return LayeredConfigurationSource([MappingConfigurationSource(each) for each in layers])
+        return LayeredConfigurationSource([MappingConfigurationSource(layer) for layer in layers])
 
 
 class _Bare:

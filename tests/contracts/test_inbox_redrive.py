@@ -136,4 +136,4 @@ def test_concurrent_redrives_commit_each_effect_once(engine, isolation):
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(redrive_all, [0, 0, 1, 2]))
 
-        assert sorted(database.committed_effects()) == sorted(each.event_id for each in events)
+        assert sorted(database.committed_effects()) == sorted(event.event_id for event in events)

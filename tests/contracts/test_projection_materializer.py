@@ -23,4 +23,4 @@ class TestSqlAlchemy(ListedOrdersOnSqlAlchemy, ProjectionMaterializerContract):
     @pytest.fixture
     def text_of(self, connection: sa.Connection) -> Callable[[str], str | None]:
         text = sa.select(listed_order.c.text)
-        return lambda one: connection.scalar(text.where(listed_order.c.order_id == one))
+        return lambda order_id: connection.scalar(text.where(listed_order.c.order_id == order_id))

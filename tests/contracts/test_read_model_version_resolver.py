@@ -20,7 +20,9 @@ class TestSqlAlchemy(ListedOrdersOnSqlAlchemy, ReadModelVersionResolverContract)
 
     @pytest.fixture
     def write_view(self, listed_orders: ListedOrders) -> Callable[[str, int], object]:
-        return lambda one, version: listed_orders.materialize(ListedOrder(one, ""), version=version)
+        return lambda order_id, version: listed_orders.materialize(
+            ListedOrder(order_id, ""), version=version
+        )
 
     @pytest.fixture
     def remove_view(self, listed_orders: ListedOrders) -> Callable[[str], object]:

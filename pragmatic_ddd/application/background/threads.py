@@ -81,7 +81,7 @@ def in_main_thread() -> bool:
 
 def join_all(timeout: dt.timedelta, threads: Iterable[threading.Thread]) -> bool:
     """Wait for the threads, except the current one, and return whether all have ended."""
-    others = [one for one in threads if one is not threading.current_thread()]
+    others = [thread for thread in threads if thread is not threading.current_thread()]
     deadline = time.monotonic() + timeout.total_seconds()
     for thread in filter(threading.Thread.is_alive, others):
         thread.join(max(0.0, deadline - time.monotonic()))

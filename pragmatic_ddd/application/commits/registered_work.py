@@ -69,10 +69,10 @@ class RegisteredWork:
     def to_save(self) -> Iterator[tuple[AggregateRoot, IRepository[Any] | None]]:
         """Yield each aggregate once, with its most recently registered repository, if any."""
         chosen: dict[int, tuple[AggregateRoot, IRepository[Any] | None]] = {}
-        for one in self._registrations:
-            key = id(one.aggregate)
-            if key not in chosen or one.repository is not None:
-                chosen[key] = one.aggregate, one.repository
+        for registration in self._registrations:
+            key = id(registration.aggregate)
+            if key not in chosen or registration.repository is not None:
+                chosen[key] = registration.aggregate, registration.repository
         yield from chosen.values()
 
     def __bool__(self) -> bool:

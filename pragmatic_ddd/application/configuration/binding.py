@@ -319,7 +319,7 @@ def _parser(kind: object, key: str) -> Parser:
 def _hint(key: str, prefix: str, known: Collection[str]) -> str:
     if key in known:
         return "expected a table of nested settings"
-    names = [each.removeprefix(f"{prefix}.") for each in known]
+    names = [known_key.removeprefix(f"{prefix}.") for known_key in known]
     near = difflib.get_close_matches(key.removeprefix(f"{prefix}.").lower(), names, n=1)
     return f"did you mean {prefix}.{near[0]}?" if near else f"valid keys: {', '.join(known)}"
 
@@ -388,7 +388,9 @@ def _intended_key(
     start = _normalized(prefix)
     if not name.startswith(start) and not name.endswith(tuple(keys)):
         return None  # a container can have thousands of unrelated variables
-    owner = max((each for each in _BUILT_IN if name.startswith(f"{each}_")), key=len, default="")
+    owner = max(
+        (section for section in _BUILT_IN if name.startswith(f"{section}_")), key=len, default=""
+    )
     if len(owner) > len(start):
         return None
     matcher = NameMatcher(keys)

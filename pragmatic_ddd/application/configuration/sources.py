@@ -175,7 +175,9 @@ class LayeredConfigurationSource:
 
     def list_variables(self) -> Collection[tuple[str, str]]:
         """Return the variables of the environment sources, each as (prefix, rest of name)."""
-        return dict.fromkeys(each for source in self.sources for each in variables_of(source))
+        return dict.fromkeys(
+            variable for source in self.sources for variable in variables_of(source)
+        )
 
     def origin(self, key: str) -> str:
         """Describe where a setting comes from, for error messages."""
@@ -183,7 +185,7 @@ class LayeredConfigurationSource:
         return "" if source is None else origin_of(source, key).lstrip()
 
     def _first(self, key: str) -> IConfigurationSource | None:
-        return next((each for each in self.sources if each.get(key) is not None), None)
+        return next((source for source in self.sources if source.get(key) is not None), None)
 
 
 def keys_of(source: IConfigurationSource) -> Collection[str]:

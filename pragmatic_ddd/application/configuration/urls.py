@@ -123,7 +123,9 @@ def options_after_password(url: str) -> list[str]:
 
 def without_credentials(message: str, arguments: Iterable[str]) -> str:
     """Hide the command-line arguments that may hold credentials, where a message repeats them."""
-    values = [part for one in arguments for part in (one, re.sub(r"^--[\w-]+=", "", one))]
+    values = [
+        part for argument in arguments for part in (argument, re.sub(r"^--[\w-]+=", "", argument))
+    ]
     for value in sorted(filter(may_hold_credentials, values), key=len, reverse=True):
         for quoted in (repr(value)[1:-1], value, " ".join(value.split())):
             message = message.replace(quoted, "…")

@@ -149,7 +149,9 @@ class _SourceRunner(Generic[RawT]):
     def check_health(self) -> ComponentHealth:
         is_failing = self._failures_in_a_row > 0
         threads = (self.reader, *self.handlers)
-        return least_healthy(consumer_health(one, is_reconnecting=is_failing) for one in threads)
+        return least_healthy(
+            consumer_health(thread, is_reconnecting=is_failing) for thread in threads
+        )
 
     def _read(self) -> None:
         while not self.lanes.has_ended:

@@ -116,7 +116,7 @@ class Lanes(Generic[RawT]):
                     del self._lanes[name]
             self._size -= len(removed)
             self._ready = deque(lane for lane in self._ready if lane.waiting)
-            self._paused = sorted(each for each in self._paused if each[2].waiting)
+            self._paused = sorted(pause for pause in self._paused if pause[2].waiting)
             self._work_changed.notify()  # an exclusive message may have held up the others
             self._wake_reader()
             return removed

@@ -166,15 +166,17 @@ class MessageProcessor:
 
     def _store(self, batch: Sequence[InboundMessage[Any]]) -> None:
         def store(events: Sequence[InboundMessage[Any]]) -> None:
-            self.consumption.store((one.event_type, one.read, one.description) for one in events)
+            self.consumption.store(
+                (event.event_type, event.read, event.description) for event in events
+            )
 
         self.consumption.handle_all(batch, store)
 
     def _deliver(self, message: InboundMessage[Any], done: Outcomes, attempt: int) -> None:
         def deliver(events: Sequence[InboundMessage[Any]]) -> None:
-            (one,) = events
+            (event,) = events
             self.consumption.deliver(
-                one.event_type, one.read, done=done, where=one.description, attempt=attempt
+                event.event_type, event.read, done=done, where=event.description, attempt=attempt
             )
 
         self.consumption.handle_all([message], deliver)

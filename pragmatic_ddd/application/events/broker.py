@@ -285,7 +285,8 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
 
     def consume_from(self, event_type: str, subscriber: str, topics: Sequence[str]) -> None:
         """Set the topics of one subscriber; see ``IConsumesFromTopics``."""
-        self._source_topics[event_type, subscriber] = [self._checked_topic(one) for one in topics]
+        checked = [self._checked_topic(topic) for topic in topics]
+        self._source_topics[event_type, subscriber] = checked
 
     @property
     def intake_group(self) -> str | None:

@@ -79,8 +79,8 @@ class SubscribersFailedError(PragmaticError):
 
     def __str__(self) -> str:
         lines = (
-            f"{each.subscriber.code}: {type(each.error).__name__}: {error_text(each.error)}"
-            for each in self.failures
+            f"{failed.subscriber.code}: {type(failed.error).__name__}: {error_text(failed.error)}"
+            for failed in self.failures
         )
         return f"event {self.event_type} {self.event_id} failed in subscriber {'; '.join(lines)}"
 
@@ -99,15 +99,15 @@ def is_final(error: BaseException) -> bool:
     because the event has no sequence position.
     """
     if isinstance(error, SubscribersFailedError):
-        causes = [each.error for each in error.failures]
-        return bool(causes) and all(is_unplaced(each, error.event_id) for each in causes)
+        causes = [failure.error for failure in error.failures]
+        return bool(causes) and all(is_unplaced(cause, error.event_id) for cause in causes)
     return isinstance(error, EventDeserializationError)
 
 
 def is_outage(error: BaseException) -> bool:
     """Return whether a subscriber failed because its inbox could not use the database."""
     if isinstance(error, SubscribersFailedError):
-        return any(isinstance(each.error, InboxUnavailableError) for each in error.failures)
+        return any(isinstance(failure.error, InboxUnavailableError) for failure in error.failures)
     return isinstance(error, InboxUnavailableError)
 
 
@@ -184,7 +184,7 @@ class EventConsumption:
             is_last = final or is_final(error)
             self.count_failure(event_type, error, done=done, final=is_last)
             if is_last:  # call the failed subscribers again if the dead letter is redriven
-                for code in [code for code, each in done.items() if each.error is not None]:
+                for code in [code for code, outcome in done.items() if outcome.error is not None]:
                     del done[code]
             raise
         with self._lock:
@@ -231,8 +231,8 @@ class EventConsumption:
         handle: Callable[[list[InboundMessage[Any]]], None],
     ) -> None:
         """Decode the foreign messages, and pass on all that are not to be ignored."""
-        decoded = [self._decoded(one) for one in messages]
-        if wanted := [one for one in decoded if isinstance(one, InboundMessage)]:
+        decoded = [self._decoded(message) for message in messages]
+        if wanted := [found for found in decoded if isinstance(found, InboundMessage)]:
             handle(wanted)
         for message, found in zip(messages, decoded, strict=True):  # last: a retry would recount
             if isinstance(found, Unrecognized):
@@ -271,13 +271,14 @@ class EventConsumption:
             event, subscriber=addressee.subscriber, only_this=addressee.only_this
         )
         while ready := course.ready():
-            for each in ready:
-                if self._is_to_be_delayed(each, addressee):
-                    self._delay(received, each, done)
+            for subscriber in ready:
+                if self._is_to_be_delayed(subscriber, addressee):
+                    self._delay(received, subscriber, done)
                     continue  # not recorded: its dependents wait for the delayed copy
-                outcome = done.get(each.code) or self.dispatcher.run_in_worker(each, event)
+                code = subscriber.code
+                outcome = done.get(code) or self.dispatcher.run_in_worker(subscriber, event)
                 if outcome.error is None or is_unplaced(outcome.error, event.event_id):
-                    done[each.code] = outcome
+                    done[code] = outcome
                 course.record(outcome)
         if failures := course.failures():
             error = SubscribersFailedError(event.event_type, event.event_id, failures)
@@ -310,7 +311,7 @@ class EventConsumption:
         """Count a failed attempt for each affected subscriber, and at least once if it is final."""
         name = self.names.get(event_type or getattr(error, "event_type", ""))
         if isinstance(error, SubscribersFailedError):
-            failed = (each.subscriber.code for each in error.failures)
+            failed = (failure.subscriber.code for failure in error.failures)
             codes = [code for code in failed if final or code not in done]
         else:
             codes = [code for code in self.registry.of(name or "") if code not in done]

@@ -147,12 +147,13 @@ def redrive_in_batches(
         remove: Removes letters from the queue.
     """
     wanted, count = set(ids), 0
-    chosen = (one for one in letters if one[0].id in wanted and one[0].problem is None)
+    chosen = (stored for stored in letters if stored[0].id in wanted and stored[0].problem is None)
     with tempfile.SpooledTemporaryFile(_BATCH_BYTES) as file:
         ordered = _in_event_order(chosen, file)
         for batch in _batches(ordered, key=lambda letter: letter.aggregate_id):
             errors = send(batch)
-            if sent := [one for one, error in zip(batch, errors, strict=True) if error is None]:
+            sent = [stored for stored, error in zip(batch, errors, strict=True) if error is None]
+            if sent:
                 remove(sent)
                 count += len(sent)
                 on_progress(len(sent))
@@ -171,7 +172,7 @@ def discard_in_batches(
 ) -> int:
     """Implement ``IDeadLetterQueue.discard``; see ``redrive_in_batches``."""
     wanted, count = set(ids), 0
-    chosen = (one for one in letters if one[0].id in wanted)
+    chosen = (stored for stored in letters if stored[0].id in wanted)
     for batch in _batches(chosen, key=lambda letter: letter.id):
         remove(batch)
         count += len(batch)
@@ -220,8 +221,8 @@ def _position(letter: ConsumerDeadLetter) -> tuple[int, ...]:
 
 def _by_position(letters: list[_BufferedLetter[SourceT]]) -> list[_BufferedLetter[SourceT]]:
     """Sort them if their times agree: a recreated aggregate may restart without a new epoch."""
-    ordered = sorted(letters, key=lambda one: one.position)
-    times = [one.time for one in ordered if one.time and one.position]
+    ordered = sorted(letters, key=lambda letter: letter.position)
+    times = [letter.time for letter in ordered if letter.time and letter.position]
     agree = len(times) == len(letters) and all(a <= b for a, b in itertools.pairwise(times))
     return ordered if agree else letters
 

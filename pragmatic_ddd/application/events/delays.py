@@ -36,10 +36,10 @@ class DelayLimitation:
     def warn(self, subscribers: Mapping[str, Sequence[Subscriber]]) -> None:
         """Log a warning for each delayed subscriber among those of all event types."""
         codes = [
-            one.code
+            subscriber.code
             for of_event in subscribers.values()
-            for one in of_event
-            if one.delivery is Delivery.DELAYED
+            for subscriber in of_event
+            if subscriber.delivery is Delivery.DELAYED
         ]
         for problem in self.problems(codes):
             _misuse.always("unreliable-delay").warn("%s: %s", problem, self.fix)

@@ -83,9 +83,9 @@ class Course:
         if not self._waiting:  # nothing is ever added
             return []
         with self._lock:
-            ready = [each for each in self._waiting.values() if self._is_ready(each)]
-            for each in ready:
-                del self._waiting[each.code]
+            ready = [waiting for waiting in self._waiting.values() if self._is_ready(waiting)]
+            for subscriber in ready:
+                del self._waiting[subscriber.code]
         return ready
 
     def record(self, outcome: SubscriberOutcome) -> None:
@@ -104,17 +104,17 @@ class Course:
 
     def failures(self) -> list[SubscriberOutcome]:
         """Return the outcomes of the failed subscribers."""
-        return [each for each in self.outcomes() if each.outcome is Outcome.FAILED]
+        return [result for result in self.outcomes() if result.outcome is Outcome.FAILED]
 
     def _is_ready(self, subscriber: Subscriber) -> bool:
         return subscriber.depends_on.isdisjoint(self._pending)
 
     def _hold_back(self, code: str) -> None:
-        for each in list(self._waiting.values()):
-            if code in each.depends_on and each.code in self._waiting:
-                del self._waiting[each.code]
-                self._outcomes.append(SubscriberOutcome(each, Outcome.HELD_BACK))
-                self._hold_back(each.code)
+        for subscriber in list(self._waiting.values()):
+            if code in subscriber.depends_on and subscriber.code in self._waiting:
+                del self._waiting[subscriber.code]
+                self._outcomes.append(SubscriberOutcome(subscriber, Outcome.HELD_BACK))
+                self._hold_back(subscriber.code)
 
 
 @attrs.define
@@ -157,8 +157,8 @@ class Dispatcher:
         course = self.begin(event, subscriber=subscriber, only_this=only_this)
         context = contextvars.copy_context()
         while ready := course.ready():
-            for each in ready:
-                course.record(context.run(self.call, each, event, final=final))
+            for next_subscriber in ready:
+                course.record(context.run(self.call, next_subscriber, event, final=final))
         return course.outcomes()
 
     def begin(
@@ -175,7 +175,7 @@ class Dispatcher:
         codes = {self.registry.one(event.event_type, subscriber).code}
         if not only_this:
             codes |= self.registry.followers(event.event_type, subscriber)
-        return Course({code: each for code, each in found.items() if code in codes})
+        return Course({code: candidate for code, candidate in found.items() if code in codes})
 
     def call(
         self,
@@ -228,12 +228,12 @@ class Dispatcher:
 
 def summary(outcomes: Iterable[SubscriberOutcome]) -> str:
     """Return a line such as ``mail: failed, TimeoutError: timed out; stock: succeeded``."""
-    return "; ".join(_line(each) for each in outcomes) or "no subscribers"
+    return "; ".join(_line(outcome) for outcome in outcomes) or "no subscribers"
 
 
 def cause(failures: Collection[SubscriberOutcome]) -> Exception | None:
     """Return the error of a single failure, or an ``ExceptionGroup`` of several."""
-    errors = [each.error for each in failures if each.error is not None]
+    errors = [failure.error for failure in failures if failure.error is not None]
     if len(errors) > 1:
         return ExceptionGroup("subscribers failed", errors)
     return errors[0] if errors else None

@@ -54,7 +54,9 @@ def java_topic_keys(
         for event in events
         for name in (event.__name__, *event.event_aliases, event.event_type)
     }
-    own_keys = [_PREFIX + name for one in events for name in (one.event_type, *one.event_aliases)]
+    own_keys = [
+        _PREFIX + name for event in events for name in (event.event_type, *event.event_aliases)
+    ]
     likely = [f"{_PREFIX}event.{name}" for name in names]  # the environment lists no keys
     for key in dict.fromkeys([*map(str, keys_of(source)), *likely]):
         found = _EVENT_KEY.fullmatch(key) or _SUBSCRIBER_KEY.fullmatch(key)
@@ -71,5 +73,5 @@ def java_topic_keys(
             is_replaced = source.get(replacement) is not None
         else:  # the class may have another name here
             replacement = f"{_PREFIX}<event name>"
-            is_replaced = any(source.get(one) == topic for one in own_keys)
+            is_replaced = any(source.get(own_key) == topic for own_key in own_keys)
         yield JavaTopicKey(key, origin_of(source, key), replacement, is_replaced)

@@ -79,11 +79,11 @@ class ConfigurableTopicResolver:
         problems: list[str] = []
         event_types = list(event_types)
         java_keys = list(java_topic_keys(self.source, event_types))
-        for each in java_keys:
-            if not each.is_replaced:
-                _misuse.always("java-setting").warn("%s", each.problem)
-        valid = [f"{_PREFIX}.{each.event_type}" for each in event_types]
-        self._warn_of_near_misses([*valid, *(each.key for each in java_keys)])
+        for java_key in java_keys:
+            if not java_key.is_replaced:
+                _misuse.always("java-setting").warn("%s", java_key.problem)
+        valid = [f"{_PREFIX}.{event.event_type}" for event in event_types]
+        self._warn_of_near_misses([*valid, *(java_key.key for java_key in java_keys)])
         for event_type in event_types:
             try:
                 self.resolve(event_type.event_type)

@@ -240,6 +240,6 @@ class StateMachine(Generic[StateT]):
             )
         if state not in self._reachable:
             following = self.transitions[state]
-            reached = [self._reach(each, (*path, state)) for each in following]
+            reached = [self._reach(successor, (*path, state)) for successor in following]
             self._reachable[state] = frozenset(following).union(*reached)
         return self._reachable[state]

@@ -87,7 +87,7 @@ class Fetch:
 
     def decide(self, gap: EventGap) -> GapDecision:
         """Return the fetched events in sequence order."""
-        return GapDecision(missing=sorted(self.bring(gap), key=lambda it: _place_of(it, gap)))
+        return GapDecision(missing=sorted(self.bring(gap), key=lambda event: _place_of(event, gap)))
 
 
 @attrs.frozen

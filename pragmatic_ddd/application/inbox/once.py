@@ -135,8 +135,8 @@ def once(
 def _check_same_aggregate(fetched: Arrival, arrival: Arrival) -> None:
     """Reject an event of another aggregate, because handling it would skip its predecessors."""
     actual, expected = (
-        (one.aggregate_type or arrival.aggregate_type, one.aggregate_id)
-        for one in (fetched, arrival)
+        (event.aggregate_type or arrival.aggregate_type, event.aggregate_id)
+        for event in (fetched, arrival)
     )
     if actual != expected:
         raise ValueError(

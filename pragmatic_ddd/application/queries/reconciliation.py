@@ -110,8 +110,8 @@ class Reconciler:
         return ReconcileOutcome.REPAIRED
 
 
-def _is_behind(one: int | None, other: int | None) -> bool:
-    return other is not None and (one is None or one < other)
+def _is_behind(version: int | None, other: int | None) -> bool:
+    return other is not None and (version is None or version < other)
 
 
 @attrs.frozen(kw_only=True)
@@ -134,11 +134,11 @@ class ReconciliationReport:
 def _by_name(reconcilers: Iterable[Reconciler]) -> dict[str, Reconciler]:
     check_type("reconcilers", reconcilers, Iterable)
     by_name: dict[str, Reconciler] = {}
-    for one in reconcilers:
-        check_type("reconcilers", one, Reconciler)
-        if one.read_model in by_name:
-            raise ConfigurationError([f"read model {one.read_model!r} has two reconcilers"])
-        by_name[one.read_model] = one
+    for reconciler in reconcilers:
+        check_type("reconcilers", reconciler, Reconciler)
+        if reconciler.read_model in by_name:
+            raise ConfigurationError([f"read model {reconciler.read_model!r} has two reconcilers"])
+        by_name[reconciler.read_model] = reconciler
     return by_name
 
 

@@ -433,8 +433,8 @@ class BrokerOrderContract(BrokerBinding):
         aggregates = [f"p-{number}" for number in range(8)]
         events = {of: parcels(of, 30) for of in aggregates}
         first, second, third = (broker.manager() for _ in range(3))
-        for each in (first, second, third):
-            each.register_subscriber("desk", ParcelSent, desk.handle)
+        for consumer in (first, second, third):
+            consumer.register_subscriber("desk", ParcelSent, desk.handle)
         publisher = broker.manager()
         publisher.start()
 
@@ -467,8 +467,8 @@ class BrokerOrderContract(BrokerBinding):
         for consumer in consumers:
             consumer.register_subscriber("desk", ParcelSent, desk.handle)
             consumer.start()
-        for each in events.values():
-            desk.fail(each[0], times=self.attempts - 1)
+        for history in events.values():
+            desk.fail(history[0], times=self.attempts - 1)
 
         self._publish_in_turns(consumers[0], stored, events.values())
 

@@ -165,33 +165,37 @@ class BrokerPublishingContract(BrokerBinding):
     ) -> None:
         publisher = self._started_run_publisher(manager)
         lengths = {"a": 40, "b": 1, "c": 3}
-        runs = [[stored(one) for one in parcels(name, count)] for name, count in lengths.items()]
+        runs = [
+            [stored(event) for event in parcels(name, count)] for name, count in lengths.items()
+        ]
         runs[0][1] = attrs.evolve(runs[0][1], headers={"tenant": "Zürich 订单"})
 
         results = _publish_to_the_end(publisher, runs)
         manager.publish_stored(runs[0][1])
 
-        assert [[type(one) for one in own] for own in results] == [
+        assert [[type(result) for result in own] for own in results] == [
             [Receipt] * len(run) for run in runs
         ]
-        assert len({one for own in results for one in own}) == sum(lengths.values())
+        assert len({receipt for own in results for receipt in own}) == sum(lengths.values())
         found = broker.messages()
         for run, expected in zip(runs, ([*runs[0], runs[0][1]], *runs[1:]), strict=True):
-            assert _ids_of(run[0].aggregate_id, found) == [one.message_id for one in expected]
-        in_run, alone = (one for one in found if one.attributes["id"] == runs[0][1].message_id)
+            assert _ids_of(run[0].aggregate_id, found) == [row.message_id for row in expected]
+        in_run, alone = (
+            record for record in found if record.attributes["id"] == runs[0][1].message_id
+        )
         assert _content(in_run) == _content(alone)
 
     def test_a_run_ends_at_a_rejected_message_and_other_runs_continue(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         publisher = self._started_run_publisher(manager)
-        runs = [[stored(one) for one in parcels(name, 4)] for name in "abc"]
+        runs = [[stored(event) for event in parcels(name, 4)] for name in "abc"]
         for run, index in ((runs[0], 2), (runs[1], 0)):
             run[index] = attrs.evolve(run[index], payload=self._too_large())
 
         results = _publish_to_the_end(publisher, runs)
 
-        assert [[type(one) for one in own] for own in results] == [
+        assert [[type(result) for result in own] for own in results] == [
             [Receipt, Receipt, EventRejectedError],
             [EventRejectedError],
             [Receipt] * 4,
@@ -199,7 +203,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert getattr(results[0][2], "event_id", None) == runs[0][2].message_id
         found = broker.messages()
         for run, count in zip(runs, (2, 0, 4), strict=True):
-            assert _ids_of(run[0].aggregate_id, found) == [one.message_id for one in run[:count]]
+            assert _ids_of(run[0].aggregate_id, found) == [row.message_id for row in run[:count]]
 
     def test_a_run_after_shutdown_is_an_outage(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
@@ -208,7 +212,7 @@ class BrokerPublishingContract(BrokerBinding):
         manager.shutdown()
 
         try:
-            ((result,),) = publisher.publish_runs([[stored(one) for one in parcels("a", 2)]])
+            ((result,),) = publisher.publish_runs([[stored(event) for event in parcels("a", 2)]])
         except BrokerUnavailableError as error:
             result = error
 
@@ -362,7 +366,7 @@ def _publish_to_the_end(
     while unfinished := [
         (run[len(own) :], own)
         for run, own in zip(runs, results, strict=True)
-        if len(own) < len(run) and all(isinstance(one, Receipt) for one in own)
+        if len(own) < len(run) and all(isinstance(result, Receipt) for result in own)
     ]:
         returned = publisher.publish_runs([rest for rest, _ in unfinished])
         for (rest, own), new in zip(unfinished, returned, strict=True):
@@ -372,7 +376,9 @@ def _publish_to_the_end(
 
 
 def _ids_of(aggregate_id: str, found: Sequence[BrokerMessage]) -> list[str]:
-    return [one.attributes["id"] for one in found if one.attributes["subject"] == aggregate_id]
+    return [
+        record.attributes["id"] for record in found if record.attributes["subject"] == aggregate_id
+    ]
 
 
 def _with_position_and_headers(message: OutboxMessage) -> OutboxMessage:

@@ -52,8 +52,8 @@ class ClaimingContract(OutboxStoreBinding):
         waiting, taken, sent, tried, dead = stored = store.store(
             [a_message(name, of=name) for name in ("waiting", "taken", "sent", "tried", "dead")]
         )
-        ids = [each.id for each in stored]
-        claims = {each.id: each for each in store.claim(ids[1:], lease=A_MINUTE)}
+        ids = [row.id for row in stored]
+        claims = {claim.id: claim for claim in store.claim(ids[1:], lease=A_MINUTE)}
         store.mark_sent(delivered(claims[sent.id]))
         store.retry_later(failed(claims[tried.id]))
         store.mark_failed(failed(claims[dead.id]))
@@ -75,15 +75,15 @@ class ClaimingContract(OutboxStoreBinding):
         self.pass_time(store, 29 * A_MINUTE)
         assert claim_all(store) == []
         self.pass_time(store, A_MINUTE)
-        assert [each.id for each in claim_all(store)] == [claimed.id]
+        assert [claim.id for claim in claim_all(store)] == [claimed.id]
 
     def test_each_claim_has_a_unique_token(self, store: IOutboxStore) -> None:
         stored = store.store([a_message(of="1"), a_message(of="2")])
 
         tokens = {
             claimed.claim_token
-            for each in stored
-            for claimed in store.claim([each.id], lease=A_MINUTE)
+            for row in stored
+            for claimed in store.claim([row.id], lease=A_MINUTE)
         }
 
         assert len(tokens) == 2
@@ -105,7 +105,7 @@ class ClaimingContract(OutboxStoreBinding):
         store.skip([skipped.message.message_id], by="me", reason="obsolete")
         store.retry_later(failed(tried, retry_in=dt.timedelta()))
 
-        assert store.claim([each.id for each in stored], lease=A_MINUTE) == []
+        assert store.claim([row.id for row in stored], lease=A_MINUTE) == []
 
     def test_released_message_can_be_claimed_by_id(self, store: IOutboxStore) -> None:
         (stored,) = store.store([a_message()])
@@ -120,14 +120,14 @@ class ClaimingContract(OutboxStoreBinding):
         def claim_until_empty() -> list[int]:
             claimed: list[int] = []
             while batch := store.claim_pending(batch_size=7, lease=A_MINUTE):
-                claimed += [each.id for each in batch]
+                claimed += [claim.id for claim in batch]
             return claimed
 
         claimed = _in_threads(claim_until_empty)
 
         assert len(claimed) == len(set(claimed))
-        rest = [each.id for each in claim_all(store)]
-        assert sorted(claimed + rest) == [each.id for each in stored]
+        rest = [claim.id for claim in claim_all(store)]
+        assert sorted(claimed + rest) == [row.id for row in stored]
 
     def test_concurrent_claimers_preserve_the_order_of_each_aggregate(
         self, store: IOutboxStore
@@ -143,9 +143,9 @@ class ClaimingContract(OutboxStoreBinding):
         def relay() -> list[int]:
             while time.monotonic() < deadline and sum(map(len, sent.values())) < 200:
                 batch = store.claim_pending(batch_size=9, lease=A_MINUTE)
-                for each in batch:
+                for claim in batch:
                     with lock:
-                        sent[each.message.aggregate_id].append(each.message.message_id)
+                        sent[claim.message.aggregate_id].append(claim.message.message_id)
                 store.mark_sent(delivered(*batch))
             return []
 
@@ -172,7 +172,7 @@ class LapsingContract(OutboxStoreBinding):
         expired, new, none = [claim_all(store) for _ in range(3)]
 
         assert message_ids(expired) == ["m1", "m2"]
-        assert [(each.taken_over, each.attempts) for each in expired] == [(True, 1), (True, 1)]
+        assert [(claim.taken_over, claim.attempts) for claim in expired] == [(True, 1), (True, 1)]
         assert message_ids(new) == ["m3"]
         assert (new[0].taken_over, new[0].attempts) == (False, 0)
         assert none == []
@@ -187,7 +187,7 @@ class LapsingContract(OutboxStoreBinding):
         batches = [claim_all(store) for _ in range(5)]
 
         assert sorted(message_ids(batches[0] + batches[1] + batches[2])) == ["m0", "m1", "m2"]
-        assert [[each.attempts for each in batch] for batch in batches[:3]] == [[2], [2], [2]]
+        assert [[claim.attempts for claim in batch] for batch in batches[:3]] == [[2], [2], [2]]
         assert message_ids(batches[3]) == ["m3"]
         assert batches[4] == []
 
@@ -236,7 +236,7 @@ class LapsingContract(OutboxStoreBinding):
         store.store([a_message()])
         attempts = []
         for _ in range(3):
-            attempts += [each.attempts for each in claim_all(store)]
+            attempts += [claim.attempts for claim in claim_all(store)]
             self.pass_time(store, A_MINUTE)
 
         assert attempts == [0, 1, 2]
@@ -304,7 +304,7 @@ class OrderingContract(OutboxStoreBinding):
             batch_size=10, lease=A_MINUTE, confirmed_token=confirmed.claim_token
         )
 
-        assert {one.message.aggregate_id for one in claimed} == {"confirmed"}
+        assert {claim.message.aggregate_id for claim in claimed} == {"confirmed"}
 
     def test_confirmed_claim_is_not_reclaimed_after_its_lease_expires(
         self, store: IOutboxStore
@@ -329,7 +329,7 @@ class OrderingContract(OutboxStoreBinding):
         assert claim_all(store) == []
         assert store.claim([second.id], lease=A_MINUTE) == []
         self.pass_time(store, A_MINUTE)
-        assert [each.id for each in claim_all(store)] == [first.id]
+        assert [claim.id for claim in claim_all(store)] == [first.id]
 
     def test_message_in_backoff_blocks_its_successors(self, store: IOutboxStore) -> None:
         first, second = store.store([a_message("m1"), a_message("m2")])
@@ -359,7 +359,7 @@ class OrderingContract(OutboxStoreBinding):
         self, store: IOutboxStore
     ) -> None:
         stored = store.store([a_message(f"m{number}") for number in range(4)])
-        first, *rest = store.claim([each.id for each in stored[:2]], lease=A_MINUTE)
+        first, *rest = store.claim([row.id for row in stored[:2]], lease=A_MINUTE)
         store.retry_later(failed(first))
         store.release(rest)
         self.pass_time(store, A_MINUTE)

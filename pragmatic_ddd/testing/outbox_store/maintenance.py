@@ -51,7 +51,7 @@ class TidyingContract(OutboxStoreBinding):
 
         assert message_ids(claim_all(store)) == ["m1", "m2"]
         self.pass_time(store, A_MINUTE)
-        taken = [each for _ in range(3) for each in claim_all(store) if each.id == owned.id]
+        taken = [claim for _ in range(3) for claim in claim_all(store) if claim.id == owned.id]
         assert len(taken) == 1
 
     def test_rows_are_rescheduled_after_a_small_backward_clock_step(
@@ -81,7 +81,7 @@ class TidyingContract(OutboxStoreBinding):
         self.pass_time(store, A_MINUTE - _TOLERANCE)
         assert claim_all(store) == []
         self.pass_time(store, _TOLERANCE)
-        taken = [each.message.aggregate_id for _ in range(3) for each in claim_all(store)]
+        taken = [claim.message.aggregate_id for _ in range(3) for claim in claim_all(store)]
         assert sorted(taken) == ["1", "2"]
 
     def test_backlog_age_grows_again_after_a_backward_clock_step(self, store: IOutboxStore) -> None:
@@ -139,11 +139,11 @@ class DeadLetterContract(OutboxStoreBinding):
     def test_dead_letters_are_listed_page_by_page(self, store: IOutboxStore) -> None:
         stored = store.store([a_message(of=str(number)) for number in range(5)])
         store.mark_failed(failed(*claim_all(store)))
-        ids = [each.id for each in stored]
+        ids = [row.id for row in stored]
 
-        assert [each.id for each in store.list_failed()] == ids
-        assert [each.id for each in store.list_failed(limit=2)] == ids[:2]
-        assert [each.id for each in store.list_failed(limit=2, after_id=ids[1])] == ids[2:4]
+        assert [letter.id for letter in store.list_failed()] == ids
+        assert [letter.id for letter in store.list_failed(limit=2)] == ids[:2]
+        assert [letter.id for letter in store.list_failed(limit=2, after_id=ids[1])] == ids[2:4]
         assert store.list_failed(after_id=ids[4]) == []
 
     def test_a_replayed_message_is_due_and_has_no_attempts(self, store: IOutboxStore) -> None:

@@ -57,8 +57,8 @@ class StoringContract(OutboxStoreBinding):
 
         stored = store.store(messages)
 
-        assert [each.message for each in stored] == messages
-        ids = [each.id for each in stored]
+        assert [row.message for row in stored] == messages
+        ids = [row.id for row in stored]
         assert ids == sorted(set(ids))
 
     def test_storing_no_messages_returns_an_empty_list(self, store: IOutboxStore) -> None:
@@ -146,7 +146,7 @@ class StoringContract(OutboxStoreBinding):
         (stored,) = store.store([a_message("m1")])
 
         assert stored.claim is None
-        assert [each.id for each in claim_all(store)] == [stored.id]
+        assert [claim.id for claim in claim_all(store)] == [stored.id]
 
     def test_reserved_row_is_claimed_on_insert(self, store: IOutboxStore) -> None:
         self._needs_reservations()
@@ -182,7 +182,7 @@ class StoringContract(OutboxStoreBinding):
         assert second.claim is None
         assert other.claim is not None
         store.mark_sent(delivered(first.claim))
-        assert [each.id for each in store.claim([second.id], lease=A_MINUTE)] == [second.id]
+        assert [claim.id for claim in store.claim([second.id], lease=A_MINUTE)] == [second.id]
 
     def test_row_with_a_sent_predecessor_is_claimed_on_insert(self, store: IOutboxStore) -> None:
         self._needs_reservations()
@@ -215,7 +215,7 @@ class StoringContract(OutboxStoreBinding):
             reservation=a_reservation(),
         )
 
-        assert [each.claim for each in stored] == [None, None]
+        assert [row.claim for row in stored] == [None, None]
 
     def test_reserved_row_can_be_taken_over_after_its_grace_period(
         self, store: IOutboxStore
@@ -344,7 +344,9 @@ class SettlingContract(OutboxStoreBinding):
 
     def test_mark_sent_accepts_messages_of_several_claims(self, store: IOutboxStore) -> None:
         stored = store.store([a_message(of=str(number)) for number in range(5)])
-        claimed = [each for message in stored for each in store.claim([message.id], lease=A_MINUTE)]
+        claimed = [
+            claim for message in stored for claim in store.claim([message.id], lease=A_MINUTE)
+        ]
 
         assert store.mark_sent(delivered(*claimed)) == 5
 

@@ -38,7 +38,7 @@ def test_successors_that_were_due_earlier_are_claimed_in_order() -> None:
 
     claimed = store.claim_pending(batch_size=10, lease=A_MINUTE)
 
-    of_first = [one.id for one in claimed if one.message.aggregate_id == "1"]
+    of_first = [claim.id for claim in claimed if claim.message.aggregate_id == "1"]
     assert of_first == [first[0].id, second[0].id]
     assert len(claimed) == 3
 
@@ -67,7 +67,7 @@ def test_a_failed_message_is_claimed_again_before_its_successors() -> None:
 
     again = store.claim_pending(batch_size=10, lease=A_MINUTE)
 
-    assert [one.id for one in again] == [claimed[0].id]
+    assert [claim.id for claim in again] == [claimed[0].id]
     assert store.claim_pending(batch_size=10, lease=A_MINUTE) == []
 
 
@@ -137,7 +137,7 @@ def test_eager_publisher_and_relay_publish_everything_in_order() -> None:
     for order_id in ids:
         shop.open_order(order_id)
     shop.publisher.next(fails(), fails(), unavailable())
-    threads = [threading.Thread(target=shop.pay_often, args=(one, 20)) for one in ids * 2]
+    threads = [threading.Thread(target=shop.pay_often, args=(order_id, 20)) for order_id in ids * 2]
 
     with shop.relay, shop.eager:
         for thread in threads:
@@ -146,7 +146,10 @@ def test_eager_publisher_and_relay_publish_everything_in_order() -> None:
             thread.join()
         shop.wait_until_everything_is_sent()
 
-    places = [(one.aggregate_id, one.aggregate_version or 0) for one in shop.publisher.delivered]
+    places = [
+        (message.aggregate_id, message.aggregate_version or 0)
+        for message in shop.publisher.delivered
+    ]
     assert len(places) == len(set(places)) == 200
     for order_id in ids:
         versions = [version for of, version in places if of == order_id]

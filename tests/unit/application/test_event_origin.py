@@ -50,9 +50,9 @@ def test_an_in_process_subscriber_sees_the_origin(
 ) -> None:
     told: list[object] = []
     manager = kind(serializer)
-    manager.register_subscriber("first", ParcelSent, lambda one: told.append(origin_of(one)))
+    manager.register_subscriber("first", ParcelSent, lambda event: told.append(origin_of(event)))
     manager.register_subscriber(
-        "then", ParcelSent, lambda one: told.append(origin_of(one)), depends_on=["first"]
+        "then", ParcelSent, lambda event: told.append(origin_of(event)), depends_on=["first"]
     )
     with manager:
         manager.publish_stored(message)

@@ -97,7 +97,7 @@ def test_a_rollout_is_off_without_a_subject() -> None:
 def test_a_rollout_includes_about_its_percentage(percentage: float) -> None:
     share = rollout(percentage)
 
-    included = sum(share.is_enabled("new-pricing", subject_id=each) for each in _SUBJECTS)
+    included = sum(share.is_enabled("new-pricing", subject_id=subject) for subject in _SUBJECTS)
 
     assert included / 100 == pytest.approx(percentage, abs=1.5)
     if percentage in {0, 100}:
@@ -110,9 +110,9 @@ def test_a_rollout_includes_about_its_percentage(percentage: float) -> None:
     st.text(),
 )
 def test_a_subject_stays_included_as_the_percentage_grows(
-    one: float, other: float, subject_id: str
+    first: float, second: float, subject_id: str
 ) -> None:
-    less, more = sorted([one, other])
+    less, more = sorted([first, second])
 
     if rollout(less).is_enabled("beta-api", subject_id=subject_id):
         assert rollout(more).is_enabled("beta-api", subject_id=subject_id)
@@ -122,8 +122,8 @@ def test_two_features_select_their_subjects_independently() -> None:
     tenth = rollout(10)
 
     both = sum(
-        all(tenth.is_enabled(feature, subject_id=each) for feature in _FEATURES)
-        for each in _SUBJECTS
+        all(tenth.is_enabled(feature, subject_id=subject) for feature in _FEATURES)
+        for subject in _SUBJECTS
     )
 
     assert both == pytest.approx(100, abs=40)

@@ -111,7 +111,7 @@ def test_a_condition_must_be_callable():
         REGISTRATIONS["condition"]("paid")
 
 
-@pytest.mark.parametrize("rule", [lambda _: Future(), lambda n: (each > n for each in [0])])
+@pytest.mark.parametrize("rule", [lambda _: Future(), lambda n: (limit > n for limit in [0])])
 def test_a_result_that_is_always_true_does_not_satisfy_a_rule(rule):
     with pytest.raises(TypeError, match="must return a bool"):
         CALLS["check"](rule)
@@ -126,7 +126,7 @@ def test_a_synchronous_wrapper_of_an_async_function_is_accepted():
 
 
 def test_lazy_results_that_the_caller_iterates_are_accepted():
-    assert list(CALLS["transaction"](lambda: (each for each in "ab"))) == ["a", "b"]
+    assert list(CALLS["transaction"](lambda: (letter for letter in "ab"))) == ["a", "b"]
     assert QueryGateway(external(generator, list)).query(1) == [False]
 
 

@@ -167,7 +167,7 @@ def test_an_aggregate_is_new_until_it_has_a_version() -> None:
 def test_an_observer_is_notified_before_each_event() -> None:
     order = Order(id="1")
     seen: list[tuple[AggregateRoot, int]] = []
-    observe_collection(order, lambda one: seen.append((one, len(one.triggered_events))))
+    observe_collection(order, lambda root: seen.append((root, len(root.triggered_events))))
 
     order.collect_event(a_payment())
     order.collect_event_later(a_payment)

@@ -32,7 +32,7 @@ def test_ids_sort_by_time(monkeypatch: pytest.MonkeyPatch) -> None:
     made = [uuid7() for _ in range(500)]
 
     assert made == sorted(made)
-    assert [str(one) for one in made] == sorted(map(str, made))
+    assert [str(identifier) for identifier in made] == sorted(map(str, made))
 
 
 def test_ids_made_in_the_same_instant_differ(monkeypatch: pytest.MonkeyPatch) -> None:

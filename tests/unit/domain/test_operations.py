@@ -198,7 +198,7 @@ def test_an_instance_that_was_made_without_its_constructor_records_operations() 
 
 def test_an_observer_is_notified_before_an_operation() -> None:
     order, seen = Order(id="1"), list[int]()
-    observe_collection(order, lambda one: seen.append(len(one.triggered_operations)))
+    observe_collection(order, lambda root: seen.append(len(root.triggered_operations)))
 
     with pytest.raises(OperationError):
         order.record_operation(PACK)
@@ -221,7 +221,7 @@ def test_a_registry_can_reuse_a_built_in_name_or_code() -> None:
         REMOVE = EntityOperation("DELETE", "removed by the customer")
         NEW = EntityOperation("shop.order.new")
 
-    assert [one.code for one in Own.operations()] == ["DELETE", "shop.order.new"]
+    assert [operation.code for operation in Own.operations()] == ["DELETE", "shop.order.new"]
     assert Own.find("DELETE") is Own.REMOVE
 
 

@@ -83,7 +83,7 @@ def test_equal_values_have_the_same_state(value: object) -> None:
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("value", "other"),
     [
         (1, True),
         (1, 1.0),
@@ -96,8 +96,8 @@ def test_equal_values_have_the_same_state(value: object) -> None:
         ({1}, {1, 2}),
     ],
 )
-def test_other_values_and_other_types_are_another_state(one: object, other: object) -> None:
-    assert state_of(one) != state_of(other)
+def test_other_values_and_other_types_are_another_state(value: object, other: object) -> None:
+    assert state_of(value) != state_of(other)
 
 
 def test_a_state_is_a_deep_snapshot() -> None:

@@ -8,7 +8,7 @@ from pragmatic_ddd.ports import PageRequest, PageResult, ScrollPosition, ScrollR
 
 
 def test_pages_are_numbered_from_one() -> None:
-    assert [PageRequest(number=one, size=20).offset for one in (1, 2, 3)] == [0, 20, 40]
+    assert [PageRequest(number=number, size=20).offset for number in (1, 2, 3)] == [0, 20, 40]
 
 
 @pytest.mark.parametrize("name", ["number", "size"])

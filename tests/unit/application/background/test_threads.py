@@ -143,7 +143,7 @@ def test_another_thread_ends_the_sleep() -> None:
     assert woken == [True]
 
 
-@pytest.mark.parametrize("method", [lambda one: one.sleep(0), WakeUp.clear, WakeUp.notify])
+@pytest.mark.parametrize("method", [lambda wake_up: wake_up.sleep(0), WakeUp.clear, WakeUp.notify])
 def test_notify_is_reentrant(method: Callable[[WakeUp], object]) -> None:
     """A signal handler can call it in the same thread between any two instructions."""
     wake_up = WakeUp()

@@ -128,7 +128,7 @@ def test_context_variables_do_not_leak_from_a_task() -> None:
 
 
 def running() -> list[threading.Thread]:
-    return [one for one in threading.enumerate() if one.name.startswith(_NAME)]
+    return [thread for thread in threading.enumerate() if thread.name.startswith(_NAME)]
 
 
 @pytest.fixture
@@ -211,7 +211,7 @@ def test_a_failed_task_does_not_end_its_thread(threads: ReusedThreads) -> None:
     idents: list[int] = []
     begun(threads, lambda: idents.append(threading.get_ident())).join()
 
-    assert [one.ident for one in running()] == idents
+    assert [thread.ident for thread in running()] == idents
 
 
 def test_idle_threads_end_immediately_and_busy_ones_after_their_task(

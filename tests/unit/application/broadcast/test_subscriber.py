@@ -216,7 +216,7 @@ def test_behind_an_outbox_a_message_is_sent_until_it_is_confirmed() -> None:
         relay.run_once()
 
     assert tries == [first.event_id, first.event_id, second.event_id]
-    assert [each.envelope.aggregate_version for each in messenger.sent] == [3, 4]
+    assert [sent.envelope.aggregate_version for sent in messenger.sent] == [3, 4]
 
 
 @pytest.mark.parametrize(

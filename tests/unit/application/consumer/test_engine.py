@@ -146,7 +146,9 @@ class Consumer:
         self.add(*messages)
 
     def add(self, *messages):
-        self.source.lanes.add([a_message(one) if isinstance(one, str) else one for one in messages])
+        self.source.lanes.add(
+            [a_message(message) if isinstance(message, str) else message for message in messages]
+        )
 
     def block(self):
         """Make the subscriber wait for the returned event."""
@@ -522,7 +524,7 @@ def test_attempts_are_counted_however_many_messages_fail_at_once(consumer, caplo
     count = 1001
     consumer.errors = [ValueError() for _ in range(3 * count)]
 
-    consumer.start(*(a_message(f"a{one}", lane=one) for one in range(count)))
+    consumer.start(*(a_message(f"a{number}", lane=number) for number in range(count)))
 
     eventually(lambda: sum("acknowledge" in call for call in consumer.source.calls) == count)
     assert len(consumer.handled) == 2 * count

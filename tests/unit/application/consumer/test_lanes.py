@@ -21,7 +21,7 @@ def a_message(name, **options):
 
 def lanes_with(*messages):
     lanes = Lanes()
-    lanes.add(a_message(each) if isinstance(each, str) else each for each in messages)
+    lanes.add(a_message(message) if isinstance(message, str) else message for message in messages)
     return lanes
 
 
@@ -165,7 +165,7 @@ def test_many_threads_keep_the_order_of_each_lane():
 
     def work():
         while batch := lanes.take(3):
-            if fresh := {one.raw for one in batch if one.raw.endswith("7")} - failed:
+            if fresh := {message.raw for message in batch if message.raw.endswith("7")} - failed:
                 failed.update(fresh)
                 lanes.postpone(batch, time.monotonic() + 0.001)
                 continue
@@ -179,7 +179,7 @@ def test_many_threads_keep_the_order_of_each_lane():
             lanes.add(a_message(f"{lane}{number}") for lane in done)
         lanes.wait_until(lambda: not any(map(lanes.size, done)), _SECONDS)
         lanes.close(0)
-    assert [each.exception() for each in working] == [None] * 8
+    assert [future.exception() for future in working] == [None] * 8
     assert list(done.values()) == [list(range(100))] * 5
 
 

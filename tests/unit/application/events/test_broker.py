@@ -453,7 +453,10 @@ def test_subscribers_must_be_registered_before_start() -> None:
     manager.register_subscriber("first", OrderPaid, print)
     manager.register_subscriber("then", OrderPaid, print, depends_on=["first"])
 
-    assert [each.code for each in manager.subscribers()["shop.order.paid"]] == ["first", "then"]
+    assert [subscriber.code for subscriber in manager.subscribers()["shop.order.paid"]] == [
+        "first",
+        "then",
+    ]
     assert manager.dependencies() == {"shop.order.paid": (("first", "then"),)}
     with manager, pytest.raises(SubscriptionError, match="has been started"):
         manager.register_subscriber("late", OrderPaid, print)

@@ -65,7 +65,7 @@ def test_a_failed_send_stops_its_successors_and_removes_only_confirmed_letters(f
 
     def send(batch):
         sent.extend(ids_in(batch))
-        return [OSError("full") if one == failing else None for one in ids_in(batch)]
+        return [OSError("full") if letter_id == failing else None for letter_id in ids_in(batch)]
 
     with pytest.raises(OSError, match="full"):
         redrive_in_batches(

@@ -42,7 +42,7 @@ class Desk:
 
     def outcomes(self, total: int = 0) -> dict[str, Outcome]:
         found = self.dispatcher.dispatch(OrderPaid(aggregate_id="1", total=total))
-        return {each.subscriber.code: each.outcome for each in found}
+        return {result.subscriber.code: result.outcome for result in found}
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ def test_outcomes_are_summarized_as_text_and_as_a_cause(desk: Desk) -> None:
     assert summary([]) == "no subscribers"
     group = cause(outcomes)
     assert isinstance(group, ExceptionGroup)
-    assert {type(each) for each in group.exceptions} == {LookupError, ValueError}
+    assert {type(error) for error in group.exceptions} == {LookupError, ValueError}
     assert isinstance(cause(outcomes[:1]), LookupError)
     assert cause([]) is None
 
@@ -187,8 +187,8 @@ def test_concurrent_dispatch_calls_each_subscriber_once(desk: Desk) -> None:
 
     def go_on() -> None:
         while ready := course.ready():
-            for each in ready:
-                course.record(desk.dispatcher.call(each, event))
+            for subscriber in ready:
+                course.record(desk.dispatcher.call(subscriber, event))
 
     threads = [threading.Thread(target=go_on) for _ in range(8)]
     for thread in threads:

@@ -53,7 +53,7 @@ def test_one_line_names_the_event_the_subscriber_and_the_error(
     report_dead_letter(LOGGER, WHERE, a_failure(error, attempts=3))
 
     cause = "event shop.order.paid event-7 failed in subscriber mail: ConnectionError: no answer"
-    assert [(each.levelname, each.getMessage()) for each in caplog.records] == [
+    assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
         ("WARNING", f"{WHERE} failed on attempt 1 of 3 and will be retried: {cause}"),
         ("ERROR", f"{WHERE} was dead-lettered after 3 attempt(s): {cause}"),
     ]
@@ -67,7 +67,7 @@ def test_the_traceback_is_logged_on_the_first_and_last_attempt(
         report_failed_try(LOGGER, WHERE, a_failure(error, attempts), REDELIVERIES)
     report_dead_letter(LOGGER, WHERE, a_failure(error, attempts=4))
 
-    assert [bool(each.exc_info) for each in caplog.records] == [True, False, False, True]
+    assert [bool(record.exc_info) for record in caplog.records] == [True, False, False, True]
 
 
 @pytest.mark.parametrize(
@@ -177,7 +177,7 @@ def test_the_number_of_abandoned_failures_is_limited(clock: Clock) -> None:
 
     redeliveries.failed("new", ValueError(), is_final=False)
 
-    assert list(redeliveries.failures()) == [*(f"m{one}" for one in range(501, 1500)), "new"]
+    assert list(redeliveries.failures()) == [*(f"m{number}" for number in range(501, 1500)), "new"]
 
 
 def test_the_dead_letter_log_names_the_groups_topic(caplog):

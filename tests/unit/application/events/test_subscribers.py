@@ -39,7 +39,10 @@ def test_subscribers_are_listed_by_event_in_order() -> None:
     registry.register_subscriber("a", OrderPaid, ignore, depends_on=["b"])
     registry.register_subscriber("a", OrderShipped, ignore)
 
-    listed = {name: [one.code for one in found] for name, found in registry.subscribers().items()}
+    listed = {
+        name: [subscriber.code for subscriber in found]
+        for name, found in registry.subscribers().items()
+    }
     assert listed == {"shop.order.paid": ["b", "a"], "shop.order.shipped": ["a"]}
     assert registry.dependencies() == {"shop.order.paid": (("b", "a"),), "shop.order.shipped": ()}
     assert registry.one("shop.order.paid", "b").delivery is Delivery.DELAYED

@@ -55,7 +55,7 @@ def test_a_large_batch_takes_one_reservation_and_prefetches_the_next_segment():
     ids.next_id()
 
     assert ids.next_ids(100) == [f"A{number:03}" for number in range(2, 102)]
-    assert [each.size for each in allocator.segments] == [10, 91, 10]
+    assert [segment.size for segment in allocator.segments] == [10, 91, 10]
 
 
 def test_a_failed_reservation_uses_no_ids():

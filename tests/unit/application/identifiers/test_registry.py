@@ -12,11 +12,11 @@ from tests.unit.application.identifiers.fakes import WatchedAllocator
 def test_a_sequence_has_one_shared_generator() -> None:
     registry = IdGeneratorRegistry(WatchedAllocator(), {"test": 5, "other": 2})
 
-    one, same = registry.generator("test"), registry.generator("test")
+    first, same = registry.generator("test"), registry.generator("test")
 
-    assert one is same
-    assert (one.segment_size, registry.generator("other").segment_size) == (5, 2)
-    assert [one.next_id(), same.next_id(), registry.generator("other").next_id()] == [1, 2, 500]
+    assert first is same
+    assert (first.segment_size, registry.generator("other").segment_size) == (5, 2)
+    assert [first.next_id(), same.next_id(), registry.generator("other").next_id()] == [1, 2, 500]
 
 
 def test_the_error_for_an_unknown_sequence_lists_the_known_ones() -> None:
@@ -37,7 +37,10 @@ def test_every_sequence_is_reserved_at_start_up() -> None:
     allocator = WatchedAllocator()
     IdGeneratorRegistry(allocator, {"test": 5, "other": 2}).reserve()
 
-    assert {each.sequence: each.size for each in allocator.segments} == {"test": 5, "other": 2}
+    assert {segment.sequence: segment.size for segment in allocator.segments} == {
+        "test": 5,
+        "other": 2,
+    }
 
 
 def test_a_sequence_unknown_to_the_allocator_fails_at_startup() -> None:

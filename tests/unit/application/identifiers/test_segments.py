@@ -60,7 +60,7 @@ def test_the_next_segment_is_reserved_when_half_of_the_present_one_is_left() -> 
     assert len(threads.works) == 1, "one prefetch is in flight"
     threads.run()
 
-    assert [each.first for each in allocator.segments] == [1, 11]
+    assert [segment.first for segment in allocator.segments] == [1, 11]
     assert _ids(ids, 4) == [11, 12, 13, 14]
     assert threads.works == []
 
@@ -82,7 +82,7 @@ def test_as_many_ids_are_reserved_as_a_unit_of_work_will_need() -> None:
 
     allocator.error = AWAY
     assert _ids(ids, 25) == list(range(1, 26))
-    assert [each.size for each in allocator.segments] == [10, 15]
+    assert [segment.size for segment in allocator.segments] == [10, 15]
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
@@ -339,7 +339,7 @@ def test_ids_are_consecutive_under_any_sequence_of_failures(
         except IdAllocationError:
             pass
 
-    reserved = sum(each.size for each in allocator.segments)
+    reserved = sum(segment.size for segment in allocator.segments)
     assert taken <= reserved
     allocator.error = AWAY
     assert _ids(ids, reserved - taken) == list(range(taken + 1, reserved + 1))
@@ -390,11 +390,15 @@ def test_a_child_forked_while_a_thread_hands_out_ids_is_not_stuck() -> None:
 def test_an_unreferenced_generator_is_garbage_collected() -> None:
     ids = SegmentIdGenerator(allocator=WatchedAllocator(), sequence="test", start=at_once)
     ids.next_id()
-    before = len([each for each in gc.get_objects() if isinstance(each, SegmentIdGenerator)])
+    before = len(
+        [tracked for tracked in gc.get_objects() if isinstance(tracked, SegmentIdGenerator)]
+    )
     del ids
     gc.collect()
 
-    after = len([each for each in gc.get_objects() if isinstance(each, SegmentIdGenerator)])
+    after = len(
+        [tracked for tracked in gc.get_objects() if isinstance(tracked, SegmentIdGenerator)]
+    )
     assert after < before
 
 

@@ -164,7 +164,11 @@ def test_the_in_memory_cache_evicts_the_least_recently_used_entry() -> None:
 
     cache.note("ship", "3")
 
-    assert [cache.is_known("ship", one) for one in ("1", "2", "3")] == [True, False, True]
+    assert [cache.is_known("ship", message_id) for message_id in ("1", "2", "3")] == [
+        True,
+        False,
+        True,
+    ]
 
 
 def test_a_cache_size_of_zero_is_rejected() -> None:

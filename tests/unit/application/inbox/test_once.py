@@ -119,7 +119,7 @@ def test_alert_reports_the_gap_and_continues(handler: Handler) -> None:
         subscriber(event)
 
     assert handler.handled == ["1-1.0", "1-3.0"]
-    assert [(str(one.last), str(one.arrival.previous)) for one in told] == [("1.0", "2.0")]
+    assert [(str(gap.last), str(gap.arrival.previous)) for gap in told] == [("1.0", "2.0")]
 
 
 def test_a_failing_alert_fails_the_delivery(handler: Handler) -> None:

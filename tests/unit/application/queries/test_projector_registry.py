@@ -53,7 +53,7 @@ def test_a_subclass_is_projected_as_its_base_unless_it_has_a_projector_of_its_ow
 
 
 def test_project_all_keeps_the_order(projectors: ProjectorRegistry) -> None:
-    orders = (Order(id="o1", total=one) for one in (3, 1, 2))
+    orders = (Order(id="o1", total=total) for total in (3, 1, 2))
 
     assert projectors.project_all(orders, Invoice) == [Invoice(3), Invoice(1), Invoice(2)]
 

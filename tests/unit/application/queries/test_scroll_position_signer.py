@@ -42,7 +42,7 @@ def test_a_position_round_trips_with_values_of_the_same_types(position: ScrollPo
     found = _SIGNER.position(text)
 
     assert found == position
-    assert [type(one) for one in found.values] == [type(one) for one in position.values]
+    assert [type(value) for value in found.values] == [type(value) for value in position.values]
     assert set(text) <= set(string.ascii_letters + string.digits + "-_.")
 
 
