@@ -20,7 +20,7 @@ _MAX_WAITING = 5_000_000  # 40 MB
 
 
 @attrs.frozen
-class _Batch:
+class _CommittedRows:
     """Rows, in ascending order, that had committed when the log ended at ``position``."""
 
     ids: Sequence[int]
@@ -32,7 +32,7 @@ class Confirmations:
     """Remembers rows until the offset passes them. Forgetting only delays them. Not thread-safe."""
 
     rows: CdcRows
-    _waiting: collections.deque[_Batch] = attrs.field(factory=collections.deque, init=False)
+    _waiting: collections.deque[_CommittedRows] = attrs.field(factory=collections.deque, init=False)
     _identity: object = attrs.field(default=None, init=False)
 
     def confirm(self, state: LogState, sent: int | None) -> int:
@@ -64,7 +64,7 @@ class Confirmations:
         if ids := array.array("q", self._new_ids()):
             after = log.state()
             if after.identity == state.identity and not after.problems:
-                self._waiting.append(_Batch(ids, after.end))
+                self._waiting.append(_CommittedRows(ids, after.end))
         log.advance(first[0])
         return first[0]
 

@@ -248,7 +248,7 @@ class CdcConnector:
     def status(self) -> CdcStatus:
         """Return the connector's state, with the problems of its task, properties and topics."""
         reading = self._read()
-        problems = [*self._delivery_problems(reading), *self._missing_topics()]
+        problems = [*self._sending_problems(reading), *self._missing_topics()]
         if reading.sent is None or reading.log.is_unread:
             problems += self._user_problems()
         if (drift := reading.drift) is not None and drift.names and not drift.unsafe:
@@ -283,7 +283,7 @@ class CdcConnector:
             try:
                 reading = self._read()
                 self._discard_offset_if_ahead(reading)
-                _reject(list(self._delivery_problems(reading)))
+                _reject(list(self._sending_problems(reading)))
                 self._report_routes(reading.drift)
                 routes = self._compared(reading.drift)
                 self._check_skip_risks(routes.actual)
@@ -478,7 +478,7 @@ class CdcConnector:
             "outbox has moved, run `pragmatic-ddd cdc apply --reset`",
         )
 
-    def _delivery_problems(self, reading: _Reading) -> Iterator[Problem]:
+    def _sending_problems(self, reading: _Reading) -> Iterator[Problem]:
         drift, task = reading.drift, reading.task
         if drift is None:
             yield from self._log.server_problems()

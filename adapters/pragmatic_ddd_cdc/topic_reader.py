@@ -55,7 +55,7 @@ def remedy_for(denied: Collection[str]) -> str:
 
 
 @attrs.frozen
-class Batch:
+class ReadBatch:
     """The ids of some records, the offsets after them, and whether the requested range is read."""
 
     message_ids: list[str]
@@ -104,7 +104,9 @@ class TopicReader:
             for partition, end in ends.items()
         }
 
-    def read(self, starts: Offsets, ends: Offsets, seconds: float) -> Generator[Batch, None, None]:
+    def read(
+        self, starts: Offsets, ends: Offsets, seconds: float
+    ) -> Generator[ReadBatch, None, None]:
         """Yield the committed records from ``starts`` to at least ``ends``, for a limited time."""
         unread, deadline = set(starts), time.monotonic() + seconds
         with self._connected({topic for topic, _ in starts}) as (_, consumer):
@@ -119,7 +121,7 @@ class TopicReader:
                         for partition, offset in positions.items()
                         if offset >= ends[partition]
                     }
-                    yield Batch(message_ids, positions, is_last=not unread)
+                    yield ReadBatch(message_ids, positions, is_last=not unread)
             except KafkaException:
                 self._clients = None  # its other errors must not reach the next read
                 consumer.close()

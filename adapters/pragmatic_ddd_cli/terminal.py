@@ -17,7 +17,7 @@ from rich.progress import MofNCompleteColumn, Progress
 from rich.table import Column, Table
 from rich.text import Text
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.logs.log_lines import OneLineFormatter, one_line
 from pragmatic_ddd_app.display import without_passwords
 
@@ -48,7 +48,7 @@ def printable(value: object) -> str:
     """Format a value, escaping line breaks and terminal control characters."""
     if isinstance(value, dt.datetime):
         return value.strftime("%Y-%m-%dT%H:%M:%SZ")
-    return log_safe("-" if value is None else str(value))
+    return escape_controls("-" if value is None else str(value))
 
 
 def print_line(text: str = "") -> None:

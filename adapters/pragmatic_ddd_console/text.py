@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import attrs
 from markupsafe import Markup
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd_app.display import counted, duration, number, without_preamble
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
@@ -36,12 +36,16 @@ class Payload:
 
 def printable(value: object) -> object:
     """Replace control, bidirectional and other invisible characters in text with escapes."""
-    return log_safe(value) if isinstance(value, str) and not isinstance(value, Markup) else value
+    return (
+        escape_controls(value)
+        if isinstance(value, str) and not isinstance(value, Markup)
+        else value
+    )
 
 
 def lines(value: str) -> Markup:
     """Return printable text that keeps its line breaks."""
-    return Markup("\n").join(map(log_safe, value.split("\n")))
+    return Markup("\n").join(map(escape_controls, value.split("\n")))
 
 
 def shortened(value: str, length: int = 200) -> str:

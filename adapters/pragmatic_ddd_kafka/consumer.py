@@ -27,7 +27,7 @@ from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd_kafka.client import ClientErrors, Properties
 from pragmatic_ddd_kafka.config import KafkaConfig
 from pragmatic_ddd_kafka.dead_letter_writer import DeadLetterWriter
-from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
+from pragmatic_ddd_kafka.delayed_copies import DelayedCopies
 from pragmatic_ddd_kafka.errors import start_error
 from pragmatic_ddd_kafka.messages import (
     PartitionId,

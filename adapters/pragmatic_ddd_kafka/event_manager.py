@@ -34,7 +34,7 @@ from pragmatic_ddd_kafka.config import KafkaConfig, warn_of_unused
 from pragmatic_ddd_kafka.consumer import KafkaSource, Raw
 from pragmatic_ddd_kafka.dead_letter_queue import KafkaDeadLetterQueue
 from pragmatic_ddd_kafka.dead_letter_writer import DeadLetterWriter
-from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
+from pragmatic_ddd_kafka.delayed_copies import DelayedCopies
 from pragmatic_ddd_kafka.diagnosis import diagnose
 from pragmatic_ddd_kafka.errors import RejectedMessageError, SendError, translated
 from pragmatic_ddd_kafka.lag import lag_of

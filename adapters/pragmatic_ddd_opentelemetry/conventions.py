@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from opentelemetry.trace import SpanKind
 
 from pragmatic_ddd.application.event_origin import origin_of
-from pragmatic_ddd.application.message_context import current_delivery
+from pragmatic_ddd.application.message_context import current_attempt
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import OutboxMessage, message_headers
@@ -23,7 +23,7 @@ def process_span(manager: object, subscriber: str, event: DomainEvent) -> SpanDe
     if group := getattr(getattr(manager, "config", None), "consumer_group", None):
         attributes["messaging.consumer.group.name"] = group
     subject = origin_of(event) or event
-    topic = current_delivery.get().topic
+    topic = current_attempt.get().topic
     # An in-process manager that a broker's subscriber calls inherits that subscriber's context.
     destination = topic if topic and hasattr(manager, "topics") else subject.event_type
     return _span("process", destination, manager, subject, attributes)

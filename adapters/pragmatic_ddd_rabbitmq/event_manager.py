@@ -25,7 +25,7 @@ from pragmatic_ddd_rabbitmq.confirms import Confirmation
 from pragmatic_ddd_rabbitmq.consumer import QueueSource, engine_of
 from pragmatic_ddd_rabbitmq.dead_letter_queue import RabbitMqDeadLetterQueue
 from pragmatic_ddd_rabbitmq.dead_letter_writer import DeadLetterWriter
-from pragmatic_ddd_rabbitmq.delayed_delivery import DelayedCopies
+from pragmatic_ddd_rabbitmq.delayed_copies import DelayedCopies
 from pragmatic_ddd_rabbitmq.diagnosis import consumer_lag, diagnose
 from pragmatic_ddd_rabbitmq.errors import NotConnectedError, SendError, UnroutableError, translated
 from pragmatic_ddd_rabbitmq.messages import (

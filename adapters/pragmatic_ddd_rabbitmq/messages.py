@@ -22,7 +22,7 @@ from typing import Any, Final
 import amqp
 import attrs
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
@@ -205,9 +205,7 @@ class ReceivedMessage:
 
     def __str__(self) -> str:
         name = self.attributes.get(ID) or self.message_id or "without an id"
-        return (
-            f"message {log_safe(name)} from queue {self.queue} (delivery tag {self.delivery_tag})"
-        )
+        return f"message {escape_controls(name)} from queue {self.queue} (delivery tag {self.delivery_tag})"
 
 
 def received(message: Any, *, queue: str, session: int) -> ReceivedMessage:  # noqa: ANN401

@@ -16,7 +16,7 @@ import attrs
 from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd_redis.dead_letter_writer import DeadLetterWriter
-from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
+from pragmatic_ddd_redis.delayed_copies import DelayedCopies
 from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError, is_access_denied
 from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.reader import Abandoned, StreamReader
@@ -161,7 +161,7 @@ class StreamSource:
         """Allow one extra stop, because a consumer may have stopped before calling the handler."""
         if self._abandoned is None or self._abandoned.entry_id != entry.id:
             return None
-        if (crashes := self._abandoned.deliveries - 1) <= self.max_crashes:
+        if (crashes := self._abandoned.delivery_count - 1) <= self.max_crashes:
             return None
         return AbandonedEntryError(
             f"possible poison message: {crashes} consumers in group {self.reader.group} stopped "

@@ -32,7 +32,7 @@ from pragmatic_ddd_redis.consumer import StreamSource, server_errors
 from pragmatic_ddd_redis.consumer import logger as consumer_logger
 from pragmatic_ddd_redis.dead_letter_queue import RedisDeadLetterQueue
 from pragmatic_ddd_redis.dead_letter_writer import DeadLetterWriter
-from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
+from pragmatic_ddd_redis.delayed_copies import DelayedCopies
 from pragmatic_ddd_redis.diagnosis import diagnose
 from pragmatic_ddd_redis.errors import (
     CommandError,

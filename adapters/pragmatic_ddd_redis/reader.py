@@ -132,7 +132,7 @@ class Abandoned:
     """The oldest pending entry at a takeover, and its delivery count including that takeover."""
 
     entry_id: bytes
-    deliveries: int
+    delivery_count: int
 
 
 @attrs.define(eq=False, kw_only=True)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.logs.log_lines import one_line
 from pragmatic_ddd.ports import IOutboxOperations, OutboxEntry, OutboxStatus
 
@@ -108,7 +108,7 @@ def _change(
     return CommandOutput(
         lines=[template.format(f"{changed} of {len(ids)}")],
         remarks=[
-            f"{log_safe(message_id)}: ignored, {_state(entry)}"
+            f"{escape_controls(message_id)}: ignored, {_state(entry)}"
             for message_id, entry in before.items()
             if entry is None or entry.status not in states
         ],
@@ -134,4 +134,4 @@ def _columns(entry: OutboxEntry) -> str:
         entry.created_at.isoformat(timespec="seconds"),
         one_line(entry.last_error or ""),
     ]
-    return "\t".join(map(log_safe, columns))
+    return "\t".join(map(escape_controls, columns))

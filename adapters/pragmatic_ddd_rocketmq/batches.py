@@ -94,7 +94,7 @@ class Run:
 
 
 @attrs.define(eq=False)
-class Batch:
+class SendBatch:
     """The runs of one request, all for the same queue.
 
     Attributes:
@@ -122,12 +122,12 @@ class Batch:
         self.runs.append(run)
         self.size_bytes += run.size_bytes
 
-    def first_messages(self) -> list["Batch"]:
+    def first_messages(self) -> list["SendBatch"]:
         """Return a request for the first message of each run."""
         singles = (attrs.evolve(run, entries=run.entries[:1]) for run in self.runs)
         return [attrs.evolve(self, runs=[run], size_bytes=run.size_bytes) for run in singles]
 
-    def for_topic_type(self, topic_type: str) -> list["Batch"]:
+    def for_topic_type(self, topic_type: str) -> list["SendBatch"]:
         """Return the requests that a proxy accepts for a FIFO or NORMAL topic."""
         typed = attrs.evolve(self, topic_type=topic_type)
         if topic_type == "NORMAL":

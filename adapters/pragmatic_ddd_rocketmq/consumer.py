@@ -197,7 +197,7 @@ class NativeConsumer:
         store_initial_offsets(client, self.group, self.topics, risk=risk)
         register_client(self)
         handle: int = native.CreatePushConsumer(self.group.encode())
-        callback = MessageCallback(self._deliver)
+        callback = MessageCallback(self._on_message)
         _callbacks.append(callback)
         instance = f"pragmatic-ddd-consumer-{os.getpid()}-{next(_instances)}"
         native.SetPushConsumerInstanceName(handle, instance.encode())
@@ -233,7 +233,7 @@ class NativeConsumer:
                     self.group,
                 )
 
-    def _deliver(self, _consumer: int | None, handle: int) -> int:
+    def _on_message(self, _consumer: int | None, handle: int) -> int:
         """Return a status to the library. An exception would leave the result undefined."""
         try:
             return self._consume(handle)

@@ -27,9 +27,9 @@ from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq.batches import (
     MAX_BATCH_BYTES,
     USABLE_TOPIC_TYPES,
-    Batch,
     Results,
     Run,
+    SendBatch,
     offset_or_error,
 )
 from pragmatic_ddd_rocketmq.errors import (
@@ -158,16 +158,16 @@ class _Exchange:
     session: _Session
     broker: Broker
     deadline: float
-    _waiting: deque[Batch] = attrs.field(factory=deque, init=False)
-    _last: dict[tuple[str, int], Batch] = attrs.field(factory=dict, init=False)
-    _in_flight: dict[int, Batch] = attrs.field(factory=dict, init=False)
-    _failures: list[tuple[Batch, SendError]] = attrs.field(factory=list, init=False)
+    _waiting: deque[SendBatch] = attrs.field(factory=deque, init=False)
+    _last: dict[tuple[str, int], SendBatch] = attrs.field(factory=dict, init=False)
+    _in_flight: dict[int, SendBatch] = attrs.field(factory=dict, init=False)
+    _failures: list[tuple[SendBatch, SendError]] = attrs.field(factory=list, init=False)
     _has_confirmed: bool = attrs.field(default=False, init=False)
 
     def add(self, topic: str, queue: int, run: Run) -> None:
         batch = self._last.get((topic, queue))
         if batch is None or not batch.accepts(run):
-            batch = Batch(topic, queue, self.session.topic_types.get(topic))
+            batch = SendBatch(topic, queue, self.session.topic_types.get(topic))
             self._last[topic, queue] = batch
             self._waiting.append(batch)
         batch.add(run)
@@ -190,7 +190,7 @@ class _Exchange:
     def send(self) -> None:
         """Send all batches, even to a stalled broker."""
         name, stalls_at = self.broker.name, time.monotonic() + _STALL_SECONDS
-        interrupted: list[tuple[Batch, SendError]] = []
+        interrupted: list[tuple[SendBatch, SendError]] = []
         try:
             self._send_all()
         except (OSError, ValueError) as error:
@@ -229,7 +229,7 @@ class _Exchange:
             return in_background(send).result(_PROBE_WAIT_SECONDS)
         return []
 
-    def _report(self, failures: Sequence[tuple[Batch, SendError]]) -> None:
+    def _report(self, failures: Sequence[tuple[SendBatch, SendError]]) -> None:
         health, is_partial_outage = self.session.health, dict[str, bool]()
         for batch, failure in failures:
             if isinstance(failure, RejectedMessageError):

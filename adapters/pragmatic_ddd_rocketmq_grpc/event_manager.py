@@ -387,8 +387,8 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             raise ConfigurationError([problem])
         if is_ordered is None and self.config.check_at_start:
             raise RocketMqGrpcStartError(f"the proxy at {self.config.endpoints} did not respond")
-        deliveries = receiver.max_deliveries
-        if deliveries is not None and (risk := retry_limit_problem(group, deliveries - 1)):
+        attempts = receiver.max_delivery_attempts
+        if attempts is not None and (risk := retry_limit_problem(group, attempts - 1)):
             fix = f"mqadmin updateSubGroup ... -g {group} {GROUP_OPTIONS}"
             _misuse.always("broker-delivery-limit").warn("%s; run: %s", risk, fix)
 

@@ -64,7 +64,7 @@ class Leases:
         """Start making messages visible to other consumers."""
         self.forget(messages)
         for message in filter(HeldMessage.is_leased, messages):
-            if message.deliveries == self.receiver.max_deliveries:
+            if message.delivery_attempt == self.receiver.max_delivery_attempts:
                 _logger.error(
                     "%s was not handled and has reached the group's retryMaxTimes; unless that is "
                     "raised first, the proxy moves it to %%DLQ%%%s",

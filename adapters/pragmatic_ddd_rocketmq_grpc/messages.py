@@ -194,14 +194,14 @@ class HeldMessage:
         message: The message.
         receipt_handle: The lease's token. It changes with each extension.
         address: The endpoints of the proxy that delivered it.
-        deliveries: The number of deliveries including this one, whether handled or not.
+        delivery_attempt: How often the proxy has delivered it, handled or not, starting at 1.
         lease_until: When the lease expires, on the monotonic clock.
     """
 
     message: ReceivedMessage
     receipt_handle: str = attrs.field(repr=False)
     address: Any = attrs.field(repr=False)
-    deliveries: int = 1
+    delivery_attempt: int = 1
     lease_until: float = 0.0
 
     def is_leased(self) -> bool:
@@ -233,7 +233,7 @@ def held(message: Any, broker: str, address: Any) -> HeldMessage:  # noqa: ANN40
         ),
         system.receipt_handle,
         address,
-        deliveries=max(1, system.delivery_attempt),
+        delivery_attempt=max(1, system.delivery_attempt),
     )
 
 

@@ -13,7 +13,7 @@ import attrs
 
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd_rocketmq_grpc.errors import SEND_ERRORS
-from pragmatic_ddd_rocketmq_grpc.receiver import Batch, Receiver, ReceivingError
+from pragmatic_ddd_rocketmq_grpc.receiver import ReceivedBatch, Receiver, ReceivingError
 
 _logger = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ class _Poll:
 
     topic: str
     broker: str
-    request: "Future[Batch] | None" = None
+    request: "Future[ReceivedBatch] | None" = None
     batch_size: int = 1
     failures: int = 0
     not_before: float = 0.0
@@ -47,11 +47,11 @@ class _Poll:
     def is_failing(self) -> bool:
         return self.failures >= _FAILURES_BEFORE_WARNING
 
-    def succeeded(self, batch: Batch) -> None:
+    def succeeded(self, batch: ReceivedBatch) -> None:
         if self.is_failing:
             _logger.info("resumed receiving %s", self)
         self.failures = 0
-        if any(held.deliveries > 1 for held in batch.messages):
+        if any(held.delivery_attempt > 1 for held in batch.messages):
             self.batch_size = 1
         elif batch.messages:
             self.batch_size = min(self.batch_size * 2, _MAX_BATCH)
@@ -118,7 +118,7 @@ class Poller:
         waits = (poll.not_before - now for poll in self._polls.values() if poll.not_before > now)
         return min([longest, *waits])
 
-    def responses(self) -> Iterator[Batch]:
+    def responses(self) -> Iterator[ReceivedBatch]:
         """Yield the batches that have arrived, and record the requests that have failed."""
         for poll in self._polls.values():
             if poll.request is None or not poll.request.done():

@@ -122,7 +122,7 @@ class ReceivingError(Exception):
 
 
 @attrs.frozen
-class Batch:
+class ReceivedBatch:
     """The messages of one receive call, in queue order, and the start of their lease."""
 
     messages: Sequence[HeldMessage]
@@ -143,7 +143,7 @@ class ConsumerCalls:
         """The maximum duration of a receive call, excluding network time."""
         return max(self.long_poll, _MIN_POLL)
 
-    async def receive(self, client: Any, topic: str, queue: Any, limit: int) -> Batch:  # noqa: ANN401
+    async def receive(self, client: Any, topic: str, queue: Any, limit: int) -> ReceivedBatch:  # noqa: ANN401
         """Long-poll one broker, or raise ``ReceivingError``."""
         protocol = self.connection.library.protocol
         request = protocol.ReceiveMessageRequest()
@@ -182,7 +182,7 @@ class ConsumerCalls:
             watching.cancel()
         if status is not None:
             self._check(status, allowed=(OK, NO_MESSAGE))
-        return Batch(found, stalls.arrival())
+        return ReceivedBatch(found, stalls.arrival())
 
     async def acknowledge(self, client: Any, message: HeldMessage) -> None:  # noqa: ANN401
         """Acknowledge a message, or raise ``ReceivingError``."""
@@ -262,7 +262,7 @@ class Receiver:
         return self._calls.longest_poll
 
     @property
-    def max_deliveries(self) -> int | None:
+    def max_delivery_attempts(self) -> int | None:
         """How often the proxy delivers a message at most, if it has reported that."""
         return (self._settings and self._settings.backoff_policy.max_attempts) or None
 
@@ -301,21 +301,21 @@ class Receiver:
         """Like ``sources``, but never block or raise. If it is empty, call ``look_up``."""
         return {} if self._routes is None else self._routes.known_readable(topic)
 
-    def look_up(self, topic: str) -> "Future[Batch]":
+    def look_up(self, topic: str) -> "Future[ReceivedBatch]":
         """Start fetching a topic's route. The result is an empty batch, or a ``SendError``."""
-        future: Future[Batch] = Future()
+        future: Future[ReceivedBatch] = Future()
 
         def fetch() -> None:
             try:
                 self.sources(topic)
-                future.set_result(Batch((), time.monotonic()))
+                future.set_result(ReceivedBatch((), time.monotonic()))
             except Exception as error:  # noqa: BLE001  # the caller gets it
                 future.set_exception(error)
 
         start_thread(f"route of {topic}", fetch)  # the client's lookup blocks
         return future
 
-    def receive(self, topic: str, queue: Any, limit: int) -> "Future[Batch]":  # noqa: ANN401
+    def receive(self, topic: str, queue: Any, limit: int) -> "Future[ReceivedBatch]":  # noqa: ANN401
         """Start a long poll of the broker that has ``queue``."""
         return self.connection.run(self._calls.receive(self._client, topic, queue, limit))
 

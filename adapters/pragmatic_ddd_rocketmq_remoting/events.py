@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
 from pragmatic_ddd.application.events.consumption import UnreadableBodyError
 from pragmatic_ddd.application.events.formats import restored, without_redrive_mark
@@ -74,7 +74,7 @@ class ReceivedMessage:
     @property
     def where(self) -> str:
         """Identifies the message across redeliveries, and describes it in logs and errors."""
-        return f"message {log_safe(self.message_id)} of {self.queue}, offset {self.queue_offset}"
+        return f"message {escape_controls(self.message_id)} of {self.queue}, offset {self.queue_offset}"
 
 
 def inbound(

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.background.periodic import Job
+from pragmatic_ddd.application.background.periodic import PeriodicTask
 from pragmatic_ddd.application.diagnosis import Problem, Severity, counted, warning
 from pragmatic_ddd.application.outbox.destination.identity import (
     Destination,
@@ -181,7 +181,7 @@ class ReceiptWatch:
     """Warns a process with a broker that another process keeps sending rows elsewhere.
 
     Attributes:
-        job: Repeats the check once a minute, and sooner just after a service's first broker.
+        task: Repeats the check once a minute, and sooner just after a service's first broker.
     """
 
     def __init__(self, wiring: Wiring, subscriptions: sa.Table, *, is_relay: bool) -> None:
@@ -195,12 +195,12 @@ class ReceiptWatch:
         self._broker_since: dt.datetime | None = None
         self._read_to: dt.datetime | None = None
         self._noticed_at: dict[str | None, dt.datetime] = {}  # by topic
-        self.job = Job(self._check, self._report_error)
+        self.task = PeriodicTask(self._check, self._report_error)
 
     def check_at_start(self) -> None:
         """Call it before the subscribers are registered, which counts as a heartbeat."""
-        self.job.run_if_due()
-        self.job.first_delay = self._delay()
+        self.task.run_if_due()
+        self.task.first_delay = self._delay()
 
     def _check(self) -> dt.timedelta:
         self._wiring.limited_store().inspect(self._compare)

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Collection
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.background.periodic import Job
+from pragmatic_ddd.application.background.periodic import PeriodicTask
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.doctor.comparison import Mismatch, StoredWorkComparison
@@ -22,7 +22,7 @@ class MismatchLog:
     """Logs each mismatch once, and again if it returns.
 
     Attributes:
-        job: Repeats the comparison, because another release can start and stop at any time.
+        task: Repeats the comparison, because another release can start and stop at any time.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class MismatchLog:
             Administration(wiring, subscriptions), roles, counts_deliveries=False
         )
         self._reported: set[str] = set()
-        self.job = Job(self._report_changes, self._report_error, first_delay=_INTERVAL)
+        self.task = PeriodicTask(self._report_changes, self._report_error, first_delay=_INTERVAL)
 
     def report_at_start(self) -> None:
         """Call it before the subscribers are registered, which hides that the group is new."""

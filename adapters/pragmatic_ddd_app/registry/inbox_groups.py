@@ -19,7 +19,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.background.deferral import deferrable
-from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner
+from pragmatic_ddd.application.background.periodic import PeriodicRunner, PeriodicTask
 from pragmatic_ddd.application.diagnosis import Problem, warning
 from pragmatic_ddd.application.inbox import CachedInbox, OnceSubscriber
 from pragmatic_ddd.application.inbox.namespaces import stored_name
@@ -197,12 +197,12 @@ class InboxGroupMonitor:
     store: SqlAlchemyOutboxStore
     limited_store: SqlAlchemyOutboxStore
     _misuse: MisuseLog = attrs.field(factory=_misuse.scoped, init=False, repr=False)
-    _jobs: dict[InboxUse, Job] = attrs.field(init=False)
+    _tasks: dict[InboxUse, PeriodicTask] = attrs.field(init=False)
     _runner: PeriodicRunner = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._jobs = {
-            use: Job(
+        self._tasks = {
+            use: PeriodicTask(
                 deferrable(functools.partial(self._refresh, use)),
                 functools.partial(self._report_error, use),
                 first_delay=REFRESH_INTERVAL,
@@ -210,8 +210,8 @@ class InboxGroupMonitor:
             for use in self.uses
         }
         # After the last refresh, all rows that this process has written are older than its record.
-        jobs = list(self._jobs.values())
-        self._runner = PeriodicRunner("inbox-groups", jobs, on_stop=self._refresh_all)
+        tasks = list(self._tasks.values())
+        self._runner = PeriodicRunner("inbox-groups", tasks, on_stop=self._refresh_all)
 
     def __enter__(self) -> Self:
         """Copy history into a new namespace. If that fails, the consumers must not start."""
@@ -228,16 +228,16 @@ class InboxGroupMonitor:
 
     def _refresh_all(self) -> None:
         """Refresh at the start or the end, where it cannot be deferred."""
-        for use, job in self._jobs.items():
-            job.schedule(dt.timedelta())
-            job.run_if_due(functools.partial(self._refresh, use))
+        for use, task in self._tasks.items():
+            task.schedule(dt.timedelta())
+            task.run_if_due(functools.partial(self._refresh, use))
 
     def _refresh(self, use: InboxUse) -> dt.timedelta:
         use.run(functools.partial(self._check, use), self.limited_store.update_inbox)
         return REFRESH_INTERVAL
 
     def _report_error(self, use: InboxUse, error: BaseException) -> dt.timedelta:
-        if self._jobs[use].errors == 1:
+        if self._tasks[use].errors == 1:
             _logger.warning(
                 "cannot check whether another consumer group uses the same inbox names: %s",
                 error,

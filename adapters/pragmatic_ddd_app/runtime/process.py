@@ -270,11 +270,11 @@ class Runtime:
 
         if roles:  # a process that fires none still reports the overdue ones
             metrics = wiring.messaging.metrics
-            checks = [self._mismatches.job]
+            checks = [self._mismatches.task]
             if wiring.messaging.has_broker:
                 is_relay = "relay" in roles and wiring.sends
                 self._receipts = ReceiptWatch(wiring, setup.tables.subscriptions, is_relay=is_relay)
-                checks.append(self._receipts.job)
+                checks.append(self._receipts.task)
             self.timers = TimerLoop(
                 firing,
                 self._transactions,
@@ -282,7 +282,7 @@ class Runtime:
                 metrics,
                 on_fired,
                 is_receiving=self._is_receiving if has_consumer else None,
-                other_jobs=checks,
+                other_tasks=checks,
             )
 
     def _is_receiving(self) -> bool:

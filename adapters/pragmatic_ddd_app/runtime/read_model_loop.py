@@ -11,7 +11,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.background.deferral import deferrable
-from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner, Reminder
+from pragmatic_ddd.application.background.periodic import PeriodicRunner, PeriodicTask, Reminder
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
 from pragmatic_ddd.errors import ClaimLostError, PragmaticError
 from pragmatic_ddd_sqlalchemy.deliveries.transactions import ITransactions
@@ -58,18 +58,18 @@ class ReadModelLoop:
     _loader: Loader | None = attrs.field(default=None, init=False)
     _stop: threading.Event = attrs.field(factory=threading.Event, init=False)
     _reminder: Reminder = attrs.field(factory=Reminder, init=False)
-    _load_job: Job = attrs.field(init=False)
+    _load_task: PeriodicTask = attrs.field(init=False)
     _loading: PeriodicRunner = attrs.field(init=False)
     _watching: PeriodicRunner = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._load_job = Job(self._load_requested, self._report_error)
-        self._loading = PeriodicRunner("read-model-loader", [self._load_job])
-        jobs = [
-            Job(deferrable(self._poll), self._report_error),
-            Job(self._renew, self._report_error),
+        self._load_task = PeriodicTask(self._load_requested, self._report_error)
+        self._loading = PeriodicRunner("read-model-loader", [self._load_task])
+        tasks = [
+            PeriodicTask(deferrable(self._poll), self._report_error),
+            PeriodicTask(self._renew, self._report_error),
         ]
-        self._watching = PeriodicRunner("read-model-monitor", jobs)
+        self._watching = PeriodicRunner("read-model-monitor", tasks)
 
     def start(self) -> None:
         """Start the threads."""
@@ -86,7 +86,7 @@ class ReadModelLoop:
         """Return whether every requested load has ended."""
         loading = [status for _, status in self._statuses() if status.is_loading]
         if any(not (status.has_loader or status.error) for status in loading):
-            self._loading.wake(self._load_job)
+            self._loading.wake(self._load_task)
         return not loading
 
     def _statuses(self) -> list[tuple[ReadModel, ReadModelStatus]]:
@@ -104,7 +104,7 @@ class ReadModelLoop:
                 self.transactions.write(ReadModelState(model).record_progress)
                 delay = max(delay, min(_rest_after(started), _MIN_RETRY_DELAY))
             elif status.is_loading and not status.has_loader:
-                self._loading.wake(self._load_job)
+                self._loading.wake(self._load_task)
         return delay
 
     def _renew(self) -> dt.timedelta:

@@ -11,8 +11,8 @@ import sqlalchemy as sa
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.background.deferral import deferrable
 from pragmatic_ddd.application.background.periodic import (
-    Job,
     PeriodicRunner,
+    PeriodicTask,
     Purge,
     Reminder,
     delay_after_measuring,
@@ -61,7 +61,7 @@ class TimerLoop:
         on_fired: Callable[[TimerKind], None],
         *,
         is_receiving: Callable[[], bool] | None,
-        other_jobs: Sequence[Job] = (),
+        other_tasks: Sequence[PeriodicTask] = (),
     ) -> None:
         self.activity = object()
         self._firing = firing
@@ -85,14 +85,14 @@ class TimerLoop:
         self._failure_reminder = Reminder()
         self._misuse = _misuse.scoped()
         self.purge = Purge(self._delete_old_sagas)
-        self._firing_job = Job(self._fire, self._report_firing_error)
-        jobs = [
-            self._firing_job,
-            Job(self._measure, self._report_error),
-            Job(deferrable(self.purge.step), self._report_error),
-            *other_jobs,
+        self._firing_task = PeriodicTask(self._fire, self._report_firing_error)
+        tasks = [
+            self._firing_task,
+            PeriodicTask(self._measure, self._report_error),
+            PeriodicTask(deferrable(self.purge.step), self._report_error),
+            *other_tasks,
         ]
-        self._runner = PeriodicRunner("durable-timers", jobs)
+        self._runner = PeriodicRunner("durable-timers", tasks)
 
     def start(self) -> None:
         """Start the thread."""
@@ -106,7 +106,7 @@ class TimerLoop:
     def is_idle(self) -> bool:
         """Return whether no timer that this process could fire is due."""
         if due := self._next_due(dt.timedelta()):
-            self._runner.wake(self._firing_job)
+            self._runner.wake(self._firing_task)
         return not due
 
     def check_health(self) -> ComponentHealth:
@@ -121,7 +121,7 @@ class TimerLoop:
 
     def _expect(self, due_in: dt.timedelta) -> None:
         if due_in < self._config.poll_interval:
-            self._runner.wake(self._firing_job)
+            self._runner.wake(self._firing_task)
 
     def _report_firing_error(self, error: BaseException) -> dt.timedelta:
         self._failing_since = self._failing_since or time.monotonic()

@@ -9,7 +9,12 @@ import sqlalchemy as sa
 from attrs import validators
 
 from pragmatic_ddd.application.background.deferral import deferrable
-from pragmatic_ddd.application.background.periodic import PURGE_INTERVAL, Job, PeriodicRunner, Purge
+from pragmatic_ddd.application.background.periodic import (
+    PURGE_INTERVAL,
+    PeriodicRunner,
+    PeriodicTask,
+    Purge,
+)
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.inbox.namespaces import check_namespace
 from pragmatic_ddd.application.inputs.arguments import check_type, of_type, one_of
@@ -89,8 +94,8 @@ class InboxPurge:
 
     def __attrs_post_init__(self) -> None:
         self.purge = Purge(self._delete_batch)
-        job = Job(deferrable(self.purge.step), self._report_error)
-        self._runner = PeriodicRunner("inbox-purge", [job])
+        task = PeriodicTask(deferrable(self.purge.step), self._report_error)
+        self._runner = PeriodicRunner("inbox-purge", [task])
 
     def start(self) -> None:
         """Purge now, and then once a minute."""

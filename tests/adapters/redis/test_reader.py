@@ -177,7 +177,7 @@ def test_the_next_owner_reads_unacknowledged_entries_first(
     left = reader.take_over()
 
     assert left is not None
-    assert left.deliveries == 2
+    assert left.delivery_count == 2
     assert read_numbers(reader) == [b"2", b"3"]
     reader.rewind()
     for entry in read_all(reader):
@@ -201,7 +201,7 @@ def test_rereading_does_not_increase_the_delivery_count(
     left = reader.take_over()
 
     assert left is not None
-    assert left.deliveries == 2
+    assert left.delivery_count == 2
 
 
 def test_pending_entries_of_other_consumers_are_claimed(

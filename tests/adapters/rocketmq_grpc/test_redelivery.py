@@ -70,7 +70,7 @@ def test_a_created_group_keeps_a_message_that_is_released_many_times(events, top
         (queue,) = receiver.sources(topic).values()
         with suppress(ReceivingError):  # until the proxy has registered the client
             for message in receiver.receive(topic, queue, 1).result().messages:
-                deliveries.append(message.deliveries)
+                deliveries.append(message.delivery_attempt)
                 receiver.extend(message, dt.timedelta()).result()
         return deliveries[-1] > _DEFAULT_DELIVERIES
 
@@ -107,7 +107,9 @@ def test_a_low_retry_limit_is_reported(events, topic, proxy, caplog):
     manager = an_event_manager(topic, name_server=servers.rocketmq_name_server(), **settings)
     (finding,) = manager.diagnose([topic])
 
-    at_start, at_release = (one for one in caplog.records if f"%DLQ%{group}" in one.getMessage())
+    at_start, at_release = (
+        record for record in caplog.records if f"%DLQ%{group}" in record.getMessage()
+    )
     assert (at_start.levelno, at_release.levelno) == (logging.WARNING, logging.ERROR)
     assert finding.severity == "warning"
     assert finding.fix.endswith(f"-g {group} -o true -r 1000000")

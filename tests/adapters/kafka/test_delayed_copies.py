@@ -7,7 +7,7 @@ import pytest
 
 from pragmatic_ddd.application.events import EVERYBODY, ReceivedEvent
 from pragmatic_ddd.errors import SourceUnavailableError
-from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
+from pragmatic_ddd_kafka.delayed_copies import DelayedCopies
 from pragmatic_ddd_kafka.errors import RejectedTopicError
 from pragmatic_ddd_kafka.messages import ReceivedRecord
 from tests.support.shops.kafka import a_producer, a_stored_event, unique
