@@ -78,9 +78,8 @@ class Confirmations:
         if self._waiting:
             # Ids commit out of order. A late one is found once no smaller id is remembered.
             yield from self._ids_between(0, min(group.ids[0] for group in self._waiting))
-        yield from self._ids_between(
-            max((group.ids[-1] for group in self._waiting), default=0), None
-        )
+        last_id = max((group.ids[-1] for group in self._waiting), default=0)
+        yield from self._ids_between(last_id, None)
 
     def _ids_between(self, after_id: int, before_id: int | None) -> Iterator[int]:
         size = _PAGE_SIZE if before_id is None else _PAGE_SIZE // 20

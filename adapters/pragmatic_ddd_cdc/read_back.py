@@ -194,11 +194,8 @@ class ReadBack:
 
     def _resend_suspects(self, ends: Offsets) -> None:
         suspects, self._suspects = set(self._suspects), ()
-        missing = [
-            row
-            for row in self.rows.waiting([suspect.id for suspect in suspects])
-            if row in suspects
-        ]
+        waiting = self.rows.waiting([row.id for row in suspects])
+        missing = [row for row in waiting if row in suspects]
         old = [row for row in missing if row.age > _MIN_RETENTION]
         if old and self._has_deleted_since(min(row.created_at for row in old), ends):
             self._expired.update(row.id for row in old)

@@ -422,9 +422,8 @@ def _print_schema(dialect: str, tables: Sequence[sa.Table], *, as_json: bool) ->
     if as_json:
         print_json({"statements": statements})
     else:
-        for line in (
-            "\n\n".join(f"{statement};" for statement in statements).expandtabs(4).splitlines()
-        ):
+        script = "\n\n".join(f"{statement};" for statement in statements)
+        for line in script.expandtabs(4).splitlines():
             print_line(line.rstrip())
 
 

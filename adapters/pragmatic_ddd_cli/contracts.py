@@ -228,9 +228,8 @@ def _without(
     ]
     if unneeded := sorted(set(names) - {change.event for change in accepted}):
         problem = f"{option}: no change to {unneeded[0]!r} {_HEADINGS[direction]}"
-        if others := {change.event for change in breaks if change.direction is direction} - set(
-            names
-        ):
+        broken = {change.event for change in breaks if change.direction is direction}
+        if others := broken - set(names):
             problem += f"; expected {' or '.join(sorted(others))}"
         raise CommandError(problem, USAGE_ERROR)
     return [change for change in breaks if change not in accepted]

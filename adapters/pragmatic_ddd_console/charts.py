@@ -44,9 +44,8 @@ def latency_chart(intervals: Sequence[ActivityInterval]) -> Chart:
         "p95": [_seconds(interval.p95_latency) for interval in intervals],
         "median": [_seconds(interval.median_latency) for interval in intervals],
     }
-    values = [latency for line in series.values() for latency in line if latency is not None] or [
-        0.01
-    ]
+    measured = [latency for line in series.values() for latency in line if latency is not None]
+    values = measured or [0.01]
     low = max(tick for tick in _LATENCY_TICKS[:-1] if tick <= min(values))
     high = min(tick for tick in _LATENCY_TICKS if tick >= max(values) and tick > low)
 

@@ -44,9 +44,8 @@ _MAX_COMPARED_LENGTH = 100  # bounds the cache, whose keys come from messages
 
 def parse_fastjson(text: str) -> Json:
     """Parse JSON in which the keys of a ``Map<Integer, ...>`` have no quotes."""
-    return parse_json(
-        _STRING_OR_BARE_KEY.sub(lambda match: f'"{match[1]}"' if match[1] else match[0], text)
-    )
+    quoted = _STRING_OR_BARE_KEY.sub(lambda match: f'"{match[1]}"' if match[1] else match[0], text)
+    return parse_json(quoted)
 
 
 @attrs.frozen
@@ -198,9 +197,8 @@ class JavaValues:
             total = hours * 3600 + minutes * 60 + seconds
             return f"{'-' if total < 0 else ''}PT{abs(total):.6f}S"
         if kind is bytes and type(raw) is list:
-            return base64.b64encode(
-                bytes(byte + 256 if byte < 0 else byte for byte in raw)
-            ).decode()
+            unsigned = bytes(byte + 256 if byte < 0 else byte for byte in raw)
+            return base64.b64encode(unsigned).decode()
         return float(raw) if type(raw) is Decimal else _items(raw, kind, self.read)
 
     def _write_scalar(self, raw: Json, kind: Annotation) -> Json:

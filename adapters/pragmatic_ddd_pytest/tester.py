@@ -163,20 +163,14 @@ class OutboxTester:
     @property
     def retries(self) -> list[FailedAttempt]:
         """All attempts of durable subscribers that have led to a retry, in order."""
-        return [
-            failure
-            for failure in self._durable_for("retries").failures
-            if failure.retry_in is not None
-        ]
+        failures = self._durable_for("retries").failures
+        return [failure for failure in failures if failure.retry_in is not None]
 
     @property
     def dead_letters(self) -> list[FailedAttempt]:
         """The last attempt at each event that a durable subscriber has dead-lettered, in order."""
-        return [
-            failure
-            for failure in self._durable_for("dead_letters").failures
-            if failure.retry_in is None
-        ]
+        failures = self._durable_for("dead_letters").failures
+        return [failure for failure in failures if failure.retry_in is None]
 
     def committed(self) -> list[DomainEvent]:
         """Return the committed events in order, whether or not they were delivered."""

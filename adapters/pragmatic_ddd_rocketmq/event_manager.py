@@ -159,9 +159,8 @@ class RocketMqEventManager(ConfiguredEventManager):
         connections but never responds can add up to 37 s. Java's format, with several
         messages per event, doubles it.
         """
-        return self._longest_send * (
-            1 + any(format_.needs_rocketmq for format_ in self.formats.values())
-        )
+        has_java_format = any(format_.needs_rocketmq for format_ in self.formats.values())
+        return self._longest_send * (2 if has_java_format else 1)
 
     @property
     def _longest_send(self) -> dt.timedelta:

@@ -22,13 +22,8 @@ def mermaid_of(catalogue: Catalogue) -> list[str]:
         lines.append(f"  {node}([{_label(event.name, *topics, *event.schedules)}])")
         lines += [f"  {nodes[name]} -->|broadcasts| {node}" for name in event.broadcast_by]
         for receiver in event.receivers:
-            arrow = (
-                "-.->|timeout|"
-                if receiver.is_timeout
-                else "-->|starts|"
-                if receiver.starts
-                else "-->"
-            )
+            event_arrow = "-->|starts|" if receiver.starts else "-->"
+            arrow = "-.->|timeout|" if receiver.is_timeout else event_arrow
             lines.append(f"  {node} {arrow} {nodes[receiver.name]}")
     return lines
 
@@ -37,8 +32,5 @@ def _label(*lines: str) -> str:
     """Quote text, with an entity code for whatever could be Mermaid, Markdown or HTML syntax."""
     # Mermaid finds the statement "direction LR" even inside quotes.
     unsafe = r"[^A-Za-z0-9 ./-]|^[^A-Za-z]|(?<=direction) "
-    return (
-        '"'
-        + "<br>".join(re.sub(unsafe, lambda match: f"#{ord(match[0])};", line) for line in lines)
-        + '"'
-    )
+    escaped = [re.sub(unsafe, lambda match: f"#{ord(match[0])};", line) for line in lines]
+    return '"' + "<br>".join(escaped) + '"'

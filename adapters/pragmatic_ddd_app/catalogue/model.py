@@ -180,9 +180,8 @@ def _receiver(
         description, starts = _docstring(subscription.handler), False
     else:
         method, step = subscription.saga.steps[event.event_type]
-        description = _docstring(getattr(subscription.saga.saga, method)) or _docstring(
-            subscription.saga.saga
-        )
+        saga = subscription.saga.saga
+        description = _docstring(getattr(saga, method)) or _docstring(saga)
         starts = step.if_missing == "start"
     return Receiver(
         name=subscription.name,
@@ -198,9 +197,8 @@ def _broadcasts(declared: Sequence[Subscription]) -> Iterator[CatalogueEvent]:
     senders: dict[tuple[str, int, str], set[str]] = {}
     for subscription in declared:
         if isinstance(handler := subscription.handler, BroadcastSubscriber):
-            senders.setdefault(
-                (handler.message_type, handler.message_version, handler.topic), set()
-            ).add(subscription.name)
+            key = (handler.message_type, handler.message_version, handler.topic)
+            senders.setdefault(key, set()).add(subscription.name)
     for (name, version, topic), names in sorted(senders.items()):
         yield CatalogueEvent(
             name=name, version=version, is_published=True, topic=topic, broadcast_by=sorted(names)

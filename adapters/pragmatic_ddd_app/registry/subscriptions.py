@@ -371,9 +371,8 @@ class Subscriptions:
             )
         for subscription in self.declared:
             if not subscription.is_local:
-                attrs.evolve(subscription, delivery=Delivery.IMMEDIATE).register(
-                    registry, _reject_call
-                )
+                immediate = attrs.evolve(subscription, delivery=Delivery.IMMEDIATE)
+                immediate.register(registry, _reject_call)
 
     def _add_saga(self, declared: SagaDeclaration) -> None:
         if self.durable is None:

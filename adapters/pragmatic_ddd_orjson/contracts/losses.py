@@ -217,10 +217,8 @@ def _fields_in(value: object, schema: Schema, root: Schema, path: str) -> Iterat
             and "properties" in variant
             and tag_of(variant) in (None, value.get(TAG))
         ):
-            declared, parent = (
-                variant["properties"],
-                f"{path}({tag})" if (tag := tag_of(variant)) else path,
-            )
+            declared = variant["properties"]
+            parent = f"{path}({tag})" if (tag := tag_of(variant)) else path
             for name in (declared | value).keys() - {TAG}:
                 own = f"{parent}.{name}".removeprefix(".")
                 field = declared.get(name, {})
