@@ -141,8 +141,8 @@ def ctrl_c_at_wait(number: int = 1) -> Iterator[None]:
         thread.join()
 
 
-def deliver_all(delivery, claimed, *, stopped):
-    return delivery.deliver_batch(delivery.batch_of(claimed, stopped))
+def send_all(strategy, claimed, *, stopped):
+    return strategy.send_batch(strategy.batch_of(claimed, stopped))
 
 
 def push(eager: EagerOutboxPublisher, *messages: OutboxMessage) -> list[StoredMessage]:
@@ -256,4 +256,4 @@ class Gate:
 
 def sent_by(publisher: ScriptedPublisher) -> list[str]:
     """Return what the broker has confirmed, in order."""
-    return [one.message_id for one in publisher.delivered]
+    return [message.message_id for message in publisher.delivered]

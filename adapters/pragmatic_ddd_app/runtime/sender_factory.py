@@ -68,6 +68,6 @@ class SenderFactory:
             _collaborators=EagerCollaborators(
                 large_commit_size=LARGE_COMMIT_SIZE,
                 relay_progress=None if running_relay is None else self._relay_progress,
-                has_head_start=store.internals.has_head_start,
+                has_priority=store.internals.has_priority,
             ),
         )

@@ -13,7 +13,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 
-from pragmatic_ddd.application.outbox.config import BULK_SIZE
+from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.errors import OutboxSchemaError, UnitOfWorkError
 from pragmatic_ddd.ports.outbox_message import (
     ClaimedMessage,
@@ -117,7 +117,7 @@ class Inserter:
     dialect: IOutboxDialect
     location: TableLocation
     largest_record_bytes: int
-    head_start: int = 0  # in seconds, for the messages of a small commit
+    backdating: int = 0  # in seconds, for the messages of a small commit
     _stored_counts: WeakKeyDictionary[sa.RootTransaction, int] = attrs.field(
         factory=WeakKeyDictionary, init=False, eq=False
     )
@@ -146,8 +146,8 @@ class Inserter:
             if mode is OutboxMode.CDC:
                 inserted = self.dialect.insert_unconfirmed(connection, rows)
             else:
-                head_start = self._head_start_of(connection, len(messages))
-                inserted = self.dialect.insert(connection, rows, reservation, head_start)
+                backdating = self._backdating_of(connection, len(messages))
+                inserted = self.dialect.insert(connection, rows, reservation, backdating)
             if first := next(iter(inserted.values()), None):
                 self.location.check_default_schema(connection, first.default_schema)
         except SQLAlchemyError as error:
@@ -160,12 +160,12 @@ class Inserter:
         except KeyError as error:
             raise _dropped(self.table, rows, inserted) from error
 
-    def _head_start_of(self, connection: sa.Connection, count: int) -> int:
+    def _backdating_of(self, connection: sa.Connection, count: int) -> int:
         """Count the whole transaction, because a recorder on a connection inserts row by row."""
-        if self.head_start and (transaction := connection.get_transaction()) is not None:
+        if self.backdating and (transaction := connection.get_transaction()) is not None:
             count += self._stored_counts.get(transaction, 0)
             self._stored_counts[transaction] = count
-        return self.head_start if count < BULK_SIZE else 0
+        return self.backdating if count < LARGE_COMMIT_SIZE else 0
 
 
 def _dropped(

@@ -32,8 +32,8 @@ _MAX_DESTINATION_LENGTH = 300
 _MAX_DURATION = dt.timedelta(hours=1)
 _MIB = 1024 * 1024
 
-# In an ``Application``, a commit of this many messages is a bulk, which other work may pass.
-BULK_SIZE = 20
+# In an ``Application``, a commit of this many messages is large, and other work may pass it.
+LARGE_COMMIT_SIZE = 20
 
 
 def _duration(default: dt.timedelta, maximum: dt.timedelta = _MAX_DURATION) -> dt.timedelta:

@@ -8,7 +8,7 @@ from typing import Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner, Reminder
+from pragmatic_ddd.application.background.periodic import PeriodicRunner, PeriodicTask, Reminder
 from pragmatic_ddd.application.background.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.inputs.arguments import implements, is_callable, of_type
@@ -49,7 +49,7 @@ class ConfirmationLoop:
     close: Callable[[], object] | None = attrs.field(
         default=None, validator=validators.optional(is_callable())
     )
-    _job: Job = attrs.field(init=False, repr=False)
+    _task: PeriodicTask = attrs.field(init=False, repr=False)
     _runner: PeriodicRunner = attrs.field(init=False, repr=False)
     _problem: str | None = attrs.field(init=False, repr=False)
     _reminder: Reminder = attrs.field(init=False, repr=False)
@@ -59,8 +59,8 @@ class ConfirmationLoop:
         reset_in_child(self._reset)
 
     def _reset(self) -> None:
-        self._job = Job(self._round, self._report)
-        self._runner = PeriodicRunner("outbox-confirmation", [self._job], on_stop=self.close)
+        self._task = PeriodicTask(self._round, self._report)
+        self._runner = PeriodicRunner("outbox-confirmation", [self._task], on_stop=self.close)
         self._problem = "starting"
         self._reminder = Reminder()
 
@@ -91,8 +91,8 @@ class ConfirmationLoop:
 
     def _round(self) -> dt.timedelta:
         self.confirm()
-        if self._job.errors:
-            _logger.info("confirmation has recovered after %d failed rounds", self._job.errors)
+        if self._task.errors:
+            _logger.info("confirmation has recovered after %d failed rounds", self._task.errors)
         self._problem = None
         self._reminder.reset()
         return self.interval
@@ -108,4 +108,4 @@ class ConfirmationLoop:
         # Not the error's text, which can contain a URL.
         self._problem = f"the last round failed with {type(error).__name__}"
         backoff = Backoff(base=self.interval, cap=_MAX_BACKOFF)
-        return max(self.interval, backoff.delay(self._job.errors))
+        return max(self.interval, backoff.delay(self._task.errors))

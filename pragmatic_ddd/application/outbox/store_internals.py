@@ -20,7 +20,7 @@ class IStoreInternals(Protocol):
     """The methods that the core calls. They raise ``OutboxStoreError`` if the database fails."""
 
     @abstractmethod
-    def claim_lone(
+    def claim_single(
         self, stored: StoredMessage, *, lease: dt.timedelta
     ) -> list[ClaimedMessage] | None:
         """Claim one row without reading it, or return ``None`` if the caller must use ``claim``."""

@@ -19,7 +19,7 @@ import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
 from pragmatic_ddd.application.background.deferral import DeferredError, deferrable
-from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner
+from pragmatic_ddd.application.background.periodic import PeriodicRunner, PeriodicTask
 from pragmatic_ddd.application.background.process import reset_in_child
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
@@ -302,8 +302,10 @@ class DestinationGate:
             seconds = rule.CHECK_SECONDS if decision.refusal is None else 0.0
         self._decision = attrs.evolve(decision, valid_until=time.monotonic() + seconds)
         if self._senders and self._renewal is None and not decision.is_final:
-            job = Job(deferrable(self._renew), self._report_error, first_delay=_check_interval())
-            renewal = PeriodicRunner("outbox-destination", [job], on_stop=self._release)
+            task = PeriodicTask(
+                deferrable(self._renew), self._report_error, first_delay=_check_interval()
+            )
+            renewal = PeriodicRunner("outbox-destination", [task], on_stop=self._release)
             renewal.start()
             self._renewal = renewal
 

@@ -41,7 +41,7 @@ class Lane:
         sending: The number of messages that are being sent or whose results are being recorded.
         claim_ticket: Identifies the lane's current entry in the claim schedule, if it has one.
         size_bytes: The total payload size, including messages being sent. Updated by ``LaneTable``.
-        is_bulk: Whether it began with a message of a bulk.
+        is_large_commit: Whether it began with a message of a large commit.
     """
 
     aggregate: tuple[str, str]
@@ -51,7 +51,7 @@ class Lane:
     sending: int = 0
     claim_ticket: int | None = None
     size_bytes: int = 0
-    is_bulk: bool = False
+    is_large_commit: bool = False
     _claim_tries: int = 0
     _newest_give_up_at: float = 0.0
 
@@ -240,8 +240,8 @@ class LaneTable:
     size_bytes: int = attrs.field(default=0, init=False)
     _by_aggregate: dict[tuple[str, str], Lane] = attrs.field(factory=dict, init=False)
     _ready: deque[Lane] = attrs.field(factory=deque, init=False)
-    _ready_in_bulks: deque[Lane] = attrs.field(factory=deque, init=False)
-    _is_turn_of_bulks: bool = attrs.field(default=False, init=False)
+    _ready_in_large_commits: deque[Lane] = attrs.field(factory=deque, init=False)
+    _is_turn_of_large_commits: bool = attrs.field(default=False, init=False)
     _claims: _ClaimSchedule = attrs.field(factory=_ClaimSchedule, init=False)
     _left_behind: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _unblocked: bool = attrs.field(default=False, init=False)
@@ -253,17 +253,19 @@ class LaneTable:
 
     def has_ready_messages(self, count: int) -> bool:
         """Return whether at least ``count`` messages are in lanes that wait only for a worker."""
-        ready = itertools.chain(self._ready, self._ready_in_bulks)
+        ready = itertools.chain(self._ready, self._ready_in_large_commits)
         return sum(len(lane.waiting) for lane in islice(ready, count)) >= count
 
-    def put(self, stored: StoredMessage, give_up_at: float, bulk_at: float | None = None) -> None:
-        """Add a message to the lane of its aggregate. ``bulk_at`` is the commit time of a bulk."""
+    def put(
+        self, stored: StoredMessage, give_up_at: float, large_commit_at: float | None = None
+    ) -> None:
+        """Add a message to its aggregate's lane. Only a large commit passes its commit time."""
         aggregate = stored.message.aggregate
         lane = self._by_aggregate.get(aggregate)
         if lane is None:
             lane = self._by_aggregate[aggregate] = Lane.of(stored, give_up_at)
-            lane.is_bulk = bulk_at is not None
-            lane.claim_at = bulk_at or 0.0  # other new lanes are claimed first
+            lane.is_large_commit = large_commit_at is not None
+            lane.claim_at = large_commit_at or 0.0  # other new lanes are claimed first
             self.schedule(lane)
             return
         self._resize(lane, lane.size_bytes + len(stored.message.payload))
@@ -278,7 +280,7 @@ class LaneTable:
         if not lane.waiting:
             self._end(lane)
         elif lane.is_owned:
-            ready = self._ready_in_bulks if lane.is_bulk else self._ready
+            ready = self._ready_in_large_commits if lane.is_large_commit else self._ready
             ready.append(lane)
             self.on_ready()
         else:
@@ -286,10 +288,10 @@ class LaneTable:
             self.on_waiting()
 
     def take_ready(self) -> Lane | None:
-        """Take the next lane that is ready to send, if any. Bulks get every second turn."""
-        self._is_turn_of_bulks = not self._is_turn_of_bulks
-        if self._ready_in_bulks and (self._is_turn_of_bulks or not self._ready):
-            return self._ready_in_bulks.popleft()
+        """Take the next lane that is ready to send, if any. Large commits get every second turn."""
+        self._is_turn_of_large_commits = not self._is_turn_of_large_commits
+        if self._ready_in_large_commits and (self._is_turn_of_large_commits or not self._ready):
+            return self._ready_in_large_commits.popleft()
         return self._ready.popleft() if self._ready else None
 
     def next_claim_at(self) -> float | None:
@@ -329,7 +331,7 @@ class LaneTable:
             stored for lane in list(self._by_aggregate.values()) for stored in self.drop(lane)
         ]
         self._ready.clear()
-        self._ready_in_bulks.clear()
+        self._ready_in_large_commits.clear()
         self._claims.clear()
         return dropped
 

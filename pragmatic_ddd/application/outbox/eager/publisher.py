@@ -58,7 +58,7 @@ from pragmatic_ddd.application.outbox.sending.failure_classification import (
     ResultClassifier,
 )
 from pragmatic_ddd.application.outbox.sending.ordered import (
-    LaneDelivery,
+    LaneStrategy,
     is_pipelined,
     publishes_runs,
 )
@@ -96,15 +96,15 @@ class EagerCollaborators:
     """What an ``Application`` adds to its eager publisher. A hand-wired one has the defaults.
 
     Attributes:
-        bulk_size: A commit with this many messages is a bulk, which must not delay other commits.
+        large_commit_size: A commit with this many messages is a bulk, which must not delay other commits.
         relay_progress: That of the relay in this process, which can then take bulks and bursts.
-        has_head_start: Whether the store lets small commits pass a bulk that the relay is sending.
+        has_priority: Whether the store lets small commits pass a bulk that the relay is sending.
             Otherwise a burst stays with the eager publisher.
     """
 
-    bulk_size: int = sys.maxsize
+    large_commit_size: int = sys.maxsize
     relay_progress: RelayProgress | None = None
-    has_head_start: bool = False
+    has_priority: bool = False
 
 
 def _no_relay() -> None: ...
@@ -148,7 +148,7 @@ class EagerOutboxPublisher:
     )
     _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
     _gate: DestinationGate | None = attrs.field(init=False, repr=False)
-    _delivery: LaneDelivery = attrs.field(init=False)
+    _strategy: LaneStrategy = attrs.field(init=False)
     _queue: EagerQueue = attrs.field(init=False)
     _starting: threading.Lock = attrs.field(init=False)
     _threads: list[threading.Thread] = attrs.field(init=False)
@@ -162,7 +162,7 @@ class EagerOutboxPublisher:
         self.config.check_mode_of(self.store)
         self._limited_store = with_limits(self.store, self.config, self.metrics, PublishPath.EAGER)
         self._gate = gate_for(self.store, self.publisher, self.config, self.metrics)
-        self._delivery = LaneDelivery(
+        self._strategy = LaneStrategy(
             publisher=self.publisher,
             classifier=ResultClassifier(
                 health=self.health,
@@ -193,7 +193,7 @@ class EagerOutboxPublisher:
     def _is_relay_as_fast(self) -> bool:
         """With a custom event manager, the relay may send one message at a time."""
         sends_batches = is_pipelined(self.publisher) or publishes_runs(self.publisher)
-        return sends_batches or self._delivery.concurrency() >= self.pool.workers
+        return sends_batches or self._strategy.concurrency() >= self.pool.workers
 
     def reserve(self, count: int) -> Reservation | None:
         """Reserve queue capacity for events that are about to be inserted.
@@ -282,14 +282,14 @@ class EagerOutboxPublisher:
     def _is_for_relay(self, count: int) -> bool:
         if self._handover is None:
             return False
-        bulk_size = self._collaborators.bulk_size
-        if count >= bulk_size:
+        large_commit_size = self._collaborators.large_commit_size
+        if count >= large_commit_size:
             return True
         # With a worker for each lane, nothing waits for long, and the queue's lock is not needed.
         return (
-            self._collaborators.has_head_start
+            self._collaborators.has_priority
             and self._queue.lane_count > self.pool.workers
-            and self._queue.has_ready_messages(bulk_size)
+            and self._queue.has_ready_messages(large_commit_size)
             and self._handover.relay.is_keeping_up()
         )
 
@@ -302,12 +302,12 @@ class EagerOutboxPublisher:
         if token is None and self.health.is_away:
             self._leave_to_relay(len(stored))
             return
-        is_bulk = len(stored) >= self._collaborators.bulk_size
+        is_large_commit = len(stored) >= self._collaborators.large_commit_size
         handover = self._handover
         if handover is not None and token is None and self._is_for_relay(len(stored)):
             self._queue.leave_behind(stored)
             handover.record_handover(has_lanes=self._queue.lane_count > 0)
-            if is_bulk:
+            if is_large_commit:
                 self._wake_relay()  # not counted, because the metric would report an overload
             else:
                 handover.record_burst()
@@ -315,7 +315,9 @@ class EagerOutboxPublisher:
             return
         if handover is not None and any(message.claim is None for message in stored):
             handover.record_unclaimed_rows()
-        if self._queue.put(stored, token=token, give_up_at=self._end_of_grace(), is_bulk=is_bulk):
+        if self._queue.put(
+            stored, token=token, give_up_at=self._end_of_grace(), is_large_commit=is_large_commit
+        ):
             self._start_threads()
             return
         self._queue.leave_behind(stored)
@@ -409,7 +411,7 @@ class EagerOutboxPublisher:
     def _worker(self, queue: EagerQueue) -> "EagerWorker":
         return EagerWorker(
             queue=queue,
-            delivery=self._delivery,
+            strategy=self._strategy,
             send_timeout=self.config.send_timeout,
             replace=self._replace_worker,
             retire=self._retire_worker,
@@ -425,7 +427,7 @@ class EagerWorker:
 
     Attributes:
         queue: The queue shared by all of the publisher's threads.
-        delivery: Sends one lane.
+        strategy: Sends one lane.
         health: Decides whether sending is allowed, and whether a send is a probe.
         wake_relay: Called when the broker recovers or a lane ends. Never raises.
         send_timeout: The duration after which a send is overdue.
@@ -436,7 +438,7 @@ class EagerWorker:
     """
 
     queue: EagerQueue
-    delivery: LaneDelivery
+    strategy: LaneStrategy
     health: BrokerHealth
     wake_relay: Callable[[], None]
     send_timeout: dt.timedelta
@@ -457,15 +459,13 @@ class EagerWorker:
             lane, claims = run
             offered = {claimed.message.message_id: OutboxClaim(claimed) for claimed in claims}
             token = current_claims.set(offered)
-            outcome = self._deliver(claims, queue, watch)
+            outcome = self._send(claims, queue, watch)
             current_claims.reset(token)
             self._finish(lane, outcome, offered.values())
             # Prepared here, so that it does not delay the next send.
             self._sender, self._recorded, self._reported = Sender(), 0, None
 
-    def _deliver(
-        self, claims: list[ClaimedMessage], queue: EagerQueue, watch: Watch
-    ) -> BatchResults:
+    def _send(self, claims: list[ClaimedMessage], queue: EagerQueue, watch: Watch) -> BatchResults:
         setbacks = self.health.setbacks
         is_probe = self.health.is_away
         may_send = self.may_send() and self.health.allowance(1)
@@ -474,7 +474,7 @@ class EagerWorker:
             return not may_send or queue.is_aborted or self.health.setbacks != setbacks
 
         with watch:
-            outcome = self.delivery.deliver(claims, stopped=stopped, sender=self._sender)
+            outcome = self.strategy.send(claims, stopped=stopped, sender=self._sender)
         if is_probe and may_send:
             self._end_probe(outcome)
         del outcome.sent[: self._recorded]
@@ -486,7 +486,7 @@ class EagerWorker:
             tried = [claim.claimed for claim in offered if claim.may_be_marked]
             self.queue.finish(lane, outcome, in_doubt=() if outcome.is_confirmed else tried)
             return
-        report_sent(self.delivery.classifier.metrics, outcome.sent, PublishPath.EAGER)
+        report_sent(self.strategy.classifier.metrics, outcome.sent, PublishPath.EAGER)
         self.queue.finish_marked(lane, outcome)
         if self.queue.take_unblocked():
             self.wake_relay()
@@ -590,7 +590,7 @@ class Coordinator:
         No retry follows such a failure, so nothing else would count them or end the outage.
 
         Nothing is written for them. SENT may be visible on the primary alone, and a confirmation
-        could then reach a promoted standby that has no delivery. There, the row is still unsent,
+        could then reach a promoted standby that has no strategy. There, the row is still unsent,
         and the relay takes it when its claim expires.
         """
         for finished in self._finished:
@@ -644,7 +644,7 @@ class Coordinator:
         rows = [row for request in wanted for row in request.ids]
         first = wanted[0].first
         if self.lone_claims is not None and rows == [first.id]:
-            claimed = self.lone_claims.claim_lone(first, lease=self.config.lease)
+            claimed = self.lone_claims.claim_single(first, lease=self.config.lease)
             if claimed is not None:
                 return claimed
         return self.store.claim(rows, lease=self.config.lease)

@@ -105,7 +105,7 @@ class EagerQueue:
         *,
         token: str | None,
         give_up_at: float,
-        is_bulk: bool = False,
+        is_large_commit: bool = False,
     ) -> bool:
         """Queue all of the messages or none, and return whether they were accepted."""
         with self._lock:
@@ -116,9 +116,9 @@ class EagerQueue:
             if self._closing or not fits:
                 return False
             self._capacity.held += len(stored)
-            bulk_at = self.monotonic() if is_bulk else None
+            large_commit_at = self.monotonic() if is_large_commit else None
             for message in stored:
-                self._lanes.put(message, give_up_at, bulk_at)
+                self._lanes.put(message, give_up_at, large_commit_at)
             return True
 
     def leave_behind(self, stored: Sequence[StoredMessage]) -> None:

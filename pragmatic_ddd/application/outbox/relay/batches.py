@@ -30,12 +30,12 @@ from pragmatic_ddd.application.inputs.arguments import offers
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
-from pragmatic_ddd.application.outbox.sending.ordered import BatchDelivery
+from pragmatic_ddd.application.outbox.sending.ordered import SendStrategy
 from pragmatic_ddd.application.outbox.sending.results import Batch, BatchResults
 from pragmatic_ddd.application.outbox.sending.slow_sends import (
     SLOW_BATCH_SECONDS,
-    StandIn,
-    deliver_with_stand_in,
+    BackupRelay,
+    send_with_backup,
 )
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore, ISingleConnectionStore
@@ -94,7 +94,7 @@ class RelayRounds:
 
     Attributes:
         store: The outbox store.
-        delivery: Sends the batches.
+        strategy: Sends the batches.
         threads: The pool for background work. ``once`` and ``end`` stop its threads.
         metrics: Counts results and errors.
         health: Limits the batch size during and after an outage.
@@ -107,7 +107,7 @@ class RelayRounds:
     """
 
     store: IOutboxStore
-    delivery: BatchDelivery
+    strategy: SendStrategy
     threads: ReusedThreads
     metrics: IEventMetrics
     health: BrokerHealth
@@ -264,8 +264,8 @@ class RelayRounds:
     ) -> tuple[RelayRound, BatchResults]:
         """Send a batch and return its summary and its unwritten results."""
         started, partition_failures = self.monotonic(), self.health.partition_failures
-        batch = self.delivery.batch_of(claimed, self._stopped_since(setbacks))
-        unwritten = self._deliver(batch, may_claim=may_claim)
+        batch = self.strategy.batch_of(claimed, self._stopped_since(setbacks))
+        unwritten = self._send_with_backup(batch, may_claim=may_claim)
         self._last_batch_took = self.monotonic() - started
         done = RelayRound.of(batch.outcome, full=self._is_full(claimed, size))
         if 0 < done.failed <= self.health.partition_failures - partition_failures:
@@ -280,38 +280,40 @@ class RelayRounds:
 
         return stopped
 
-    def _deliver(self, batch: Batch, *, may_claim: bool) -> BatchResults:
-        """Send a batch, starting a stand-in if it is slow, and return the unwritten results."""
+    def _send_with_backup(self, batch: Batch, *, may_claim: bool) -> BatchResults:
+        """Send a batch, starting a backup thread if it is slow, and return the unwritten results."""
         if offers(self.store, ISingleConnectionStore) and self.store.has_single_connection:
-            # A stand-in would end the transaction of a running handler.
-            return self.delivery.deliver_batch(batch)
+            # A backup thread would end the transaction of a running handler.
+            return self.strategy.send_batch(batch)
         slow_after = self.config.send_timeout.total_seconds()
         if batch.concurrency > 1:
             slow_after = min(slow_after, SLOW_BATCH_SECONDS)
         elif not (may_claim or self.store.settles_beside_claims):
             # A custom store may have a single connection without declaring it.
-            return self.delivery.deliver_batch(batch)
+            return self.strategy.send_batch(batch)
         context = contextvars.copy_context()
-        stand_in = functools.partial(self._stand_in, batch, context, may_claim=may_claim)
-        return deliver_with_stand_in(self.delivery, batch, slow_after, stand_in)
+        backup = functools.partial(self._backup, batch, context, may_claim=may_claim)
+        return send_with_backup(self.strategy, batch, slow_after, backup)
 
-    def _stand_in(self, batch: Batch, context: contextvars.Context, *, may_claim: bool) -> StandIn:
-        return StandIn(
+    def _backup(
+        self, batch: Batch, context: contextvars.Context, *, may_claim: bool
+    ) -> BackupRelay:
+        return BackupRelay(
             first=batch,
             context=context,
-            delivery=self.delivery,
+            strategy=self.strategy,
             start=self.threads.start,
             send_timeout=self.config.send_timeout,
             lease=self.config.lease,
             record=lambda results: self._record(results, self.writer.write),
-            claim=self._claim_for_stand_in if may_claim else None,
+            claim=self._claim_for_backup if may_claim else None,
             after_claim=lambda count: self.after_round(RelayRound(claimed=count)),
             is_stopping=self.is_stopping,
             wake_up=self.wake_up,
             errors=RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics),
         )
 
-    def _claim_for_stand_in(self) -> tuple[list[ClaimedMessage], Callable[[], bool]]:
+    def _claim_for_backup(self) -> tuple[list[ClaimedMessage], Callable[[], bool]]:
         stopped = self._stopped_since(self.health.setbacks)
         # Prefetched batches have aged, and predate the results that were recorded since.
         self._release_prefetched()

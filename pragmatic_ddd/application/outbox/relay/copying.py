@@ -1,7 +1,7 @@
 """The relay's rounds in which the database copies due rows to their deliveries.
 
-A bulk is copied faster than any subscriber handles it, which takes CPU time from other events. So
-the relay pauses between its batches while their subscribers have enough to do.
+A large commit is copied faster than any subscriber handles it, which takes CPU time from other
+events. So the relay pauses between its batches while their subscribers have enough to do.
 """
 
 import datetime as dt
@@ -56,7 +56,7 @@ class CopyRounds:
     metrics: IEventMetrics
     monotonic: Callable[[], float] = time.monotonic
     _paused_until: float = attrs.field(default=0.0, init=False)
-    _bulk_subscribers: Collection[str] = attrs.field(default=(), init=False)
+    _paced_subscribers: Collection[str] = attrs.field(default=(), init=False)
     _suspended_until: float = attrs.field(default=0.0, init=False)
     _suspensions: int = attrs.field(default=0, init=False)
     _rejections: int = attrs.field(default=0, init=False)
@@ -89,16 +89,16 @@ class CopyRounds:
             self._paused_until = 0.0
         elif not is_paused:
             self._paused_until = self.monotonic() + _PAUSE_SECONDS
-            self._bulk_subscribers = {
+            self._paced_subscribers = {
                 *copied.waiting,
                 *(queue.subscriber for queue in copied.queues),
             }
         return copied
 
     def remaining_pause(self) -> dt.timedelta:
-        """Return how long the next batch of a bulk can wait."""
+        """Return how long the next batch of a large commit can wait."""
         seconds = self._paused_until - self.monotonic()
-        can_wait = seconds > 0 and self.copier.watch_backlog(self._bulk_subscribers)
+        can_wait = seconds > 0 and self.copier.watch_backlog(self._paced_subscribers)
         return dt.timedelta(seconds=seconds if can_wait else 0)
 
     def _copy(self, request: CopyRequest) -> Copied | None:

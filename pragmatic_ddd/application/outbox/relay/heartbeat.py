@@ -11,7 +11,7 @@ import attrs
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.sending.failure_classification import BrokerHealth
-from pragmatic_ddd.application.outbox.sending.ordered import BatchDelivery
+from pragmatic_ddd.application.outbox.sending.ordered import SendStrategy
 from pragmatic_ddd.application.outbox.sending.results import Batch, Sender
 from pragmatic_ddd.application.outbox.store_internals import INTERNALS
 from pragmatic_ddd.ports.outbox import IOutboxStore
@@ -57,9 +57,9 @@ class Heartbeat:
         """Return a proxy that records the store's calls."""
         return cast("IOutboxStore", _Intercepted(store, self._call_store))
 
-    def watch_delivery(self, delivery: BatchDelivery) -> BatchDelivery:
+    def watch_delivery(self, strategy: SendStrategy) -> SendStrategy:
         """Return a proxy that records the batches, whose sends can then be timed."""
-        return cast("BatchDelivery", _WatchedDelivery(delivery, self._add_batch))
+        return cast("SendStrategy", _WatchedDelivery(strategy, self._add_batch))
 
     def check(self) -> ComponentHealth:
         """Return the state of a running relay."""
@@ -137,13 +137,13 @@ class _Intercepted:
 
 @attrs.frozen(eq=False)
 class _WatchedDelivery:
-    _delivery: BatchDelivery
+    _strategy: SendStrategy
     _on_batch: Callable[[Batch], None]
 
     def __getattr__(self, name: str) -> object:
-        return getattr(self._delivery, name)
+        return getattr(self._strategy, name)
 
     def batch_of(self, claimed: Sequence[ClaimedMessage], stopped: Callable[[], bool]) -> Batch:
-        batch = self._delivery.batch_of(claimed, stopped)
+        batch = self._strategy.batch_of(claimed, stopped)
         self._on_batch(batch)
         return batch

@@ -46,7 +46,7 @@ from pragmatic_ddd.application.outbox.sending.failure_classification import (
     BrokerHealth,
     ResultClassifier,
 )
-from pragmatic_ddd.application.outbox.sending.ordered import BatchDelivery, delivery_for
+from pragmatic_ddd.application.outbox.sending.ordered import SendStrategy, strategy_for
 from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
@@ -149,7 +149,7 @@ class OutboxRelay:
         threads = ReusedThreads()
         self._rounds = RelayRounds(
             store=self._limited_store,
-            delivery=self._heartbeat.watch_delivery(self._new_delivery(threads)),
+            strategy=self._heartbeat.watch_delivery(self._new_strategy(threads)),
             threads=threads,
             metrics=self.metrics,
             health=self.health,
@@ -163,7 +163,7 @@ class OutboxRelay:
     def _must_stop_sending(self) -> bool:
         return self._stopping or (self._gate is not None and self._gate.refusal is not None)
 
-    def _new_delivery(self, threads: ReusedThreads) -> BatchDelivery:
+    def _new_strategy(self, threads: ReusedThreads) -> SendStrategy:
         classifier = ResultClassifier(
             health=self.health,
             backoff=self.config.backoff,
@@ -171,7 +171,7 @@ class OutboxRelay:
             metrics=self.metrics,
             path=PublishPath.RELAY,
         )
-        return delivery_for(
+        return strategy_for(
             self.publisher, classifier, self.monotonic, threads.start, self._limited_store
         )
 
@@ -420,7 +420,7 @@ class RelayPace:
         poll_interval: The maximum delay.
         store: Reports when the next message is due.
         health: Reports when the next probe is due during an outage.
-        maintenance: Reports when the next maintenance job is due.
+        maintenance: Reports when the next maintenance task is due.
     """
 
     poll_interval: PollInterval

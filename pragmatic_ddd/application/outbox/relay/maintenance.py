@@ -10,7 +10,7 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.background.deferral import Deferral, deferrable
-from pragmatic_ddd.application.background.periodic import Job, Reminder
+from pragmatic_ddd.application.background.periodic import PeriodicTask, Reminder
 from pragmatic_ddd.application.logs.permanent_failures import needs_reminder
 from pragmatic_ddd.application.metrics import record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
@@ -40,9 +40,9 @@ _MEASURING = "measuring the backlog"
 class OutboxMaintenance:
     """Keeps the table small and claims fast, even under constant load. Not thread-safe.
 
-    A step runs only a few statements, so it barely delays sending. Jobs are scheduled by time, so
-    load cannot starve them. A job that fails is retried with backoff and affects neither sending
-    nor the other jobs: a database role without the DELETE privilege must still be able to send.
+    A step runs only a few statements, so it barely delays sending. Tasks are scheduled by time, so
+    load cannot starve them. A task that fails is retried with backoff and affects neither sending
+    nor the other tasks: a database role without the DELETE privilege must still be able to send.
 
     While rows are past retention, each purge step is followed by an equally long time without
     one. The purge therefore scales with the database, and leaves half of the time to sending. A
@@ -67,7 +67,7 @@ class OutboxMaintenance:
     _full_rounds: int = attrs.field(default=0, init=False)
     _has_more_to_reschedule: bool = attrs.field(default=False, init=False)
     _purge_deferral: Deferral = attrs.field(factory=Deferral, init=False)
-    _jobs: dict[str, Job] = attrs.field(init=False)
+    _tasks: dict[str, PeriodicTask] = attrs.field(init=False)
     _reminder: Reminder = attrs.field(factory=Reminder, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -76,34 +76,36 @@ class OutboxMaintenance:
             _PURGE: self._purge,
             _MEASURING: self._measure,
         }
-        self._jobs = {
-            name: Job(work[name], functools.partial(self._report, name), monotonic=self.monotonic)
+        self._tasks = {
+            name: PeriodicTask(
+                work[name], functools.partial(self._report, name), monotonic=self.monotonic
+            )
             for name in work
         }
 
     def step(self, *, round_was_full: bool, claimed: int = 0) -> None:
-        """Run the jobs that are due after a round that claimed ``claimed`` rows. Never raises."""
+        """Run the tasks that are due after a round that claimed ``claimed`` rows. Never raises."""
         self._full_rounds = self._full_rounds + 1 if round_was_full else 0
         if self._full_rounds % _RESCHEDULE_EVERY_FULL_ROUNDS == 0 or self._has_more_to_reschedule:
-            self._jobs[_RESCHEDULING].run_if_due()
+            self._tasks[_RESCHEDULING].run_if_due()
         purge = functools.partial(self._purge, claimed * _PURGED_PER_CLAIMED)
-        self._jobs[_PURGE].run_if_due(lambda: self._purge_deferral.run(purge))
-        self._jobs[_MEASURING].run_if_due()
+        self._tasks[_PURGE].run_if_due(lambda: self._purge_deferral.run(purge))
+        self._tasks[_MEASURING].run_if_due()
 
     def catch_up(self, *, stopped: Callable[[], bool]) -> None:
-        """Run the jobs that are due, and purge until no row is past retention. Never raises."""
+        """Run the tasks that are due, and purge until no row is past retention. Never raises."""
 
         def purge_all() -> dt.timedelta:
             while not stopped() and self._purge_one_batch():
                 pass
             return self.purge_every
 
-        self._jobs[_PURGE].run_if_due(purge_all)
+        self._tasks[_PURGE].run_if_due(purge_all)
         self.step(round_was_full=False)
 
     def due_in(self) -> dt.timedelta:
         """Return the time until the purge or the measurement is due."""
-        due = min(self._jobs[name].due_at for name in (_PURGE, _MEASURING))
+        due = min(self._tasks[name].due_at for name in (_PURGE, _MEASURING))
         return dt.timedelta(seconds=max(0.0, due - self.monotonic()))
 
     def _reschedule(self) -> dt.timedelta:
@@ -130,12 +132,12 @@ class OutboxMaintenance:
         self.metrics.backlog(self.store.backlog())
         return self.measure_every
 
-    def _report(self, job: str, error: BaseException) -> dt.timedelta:
-        errors = self._jobs[job].errors
+    def _report(self, task: str, error: BaseException) -> dt.timedelta:
+        errors = self._tasks[task].errors
         known = isinstance(error, PragmaticError)
         if not needs_reminder(error, self._reminder) and known and errors > 1:
-            _logger.debug("%s failed %d times in a row: %s", job, errors, error)
+            _logger.debug("%s failed %d times in a row: %s", task, errors, error)
         else:
-            _logger.error("%s failed and will be retried: %s", job, error, exc_info=not known)
+            _logger.error("%s failed and will be retried: %s", task, error, exc_info=not known)
         record_metric(self.metrics.relay_failed)
         return _ERROR_BACKOFF.delay(errors)

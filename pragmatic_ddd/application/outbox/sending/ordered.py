@@ -7,8 +7,8 @@ and after a failure the rest of the lane is released untried::
     aggregate 2   d ── e
     aggregate 3   f
 
-``LaneDelivery`` makes one call per message, and sends lanes concurrently from several threads.
-``PipelinedDelivery`` sends the heads of all lanes in one call: (a, d, f), then (b, e), then (c).
+``LaneStrategy`` makes one call per message, and sends lanes concurrently from several threads.
+``PipelinedStrategy`` sends the heads of all lanes in one call: (a, d, f), then (b, e), then (c).
 An ``IRunPublisher`` stores only prefixes, so it gets whole lanes as runs: (a b c, d e, f).
 """
 
@@ -22,7 +22,7 @@ from typing import TypeGuard, cast
 import attrs
 
 from pragmatic_ddd.application.background.threads import StartTask, Task, start_task
-from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
+from pragmatic_ddd.application.message_context import AttemptState, current_attempt
 from pragmatic_ddd.application.outbox.sending.failure_classification import (
     ResultClassifier,
     is_user_interrupt,
@@ -61,10 +61,10 @@ def ends_in_lease(claimed: ClaimedMessage, longest_call_seconds: float, now: flo
 
 
 @attrs.frozen(kw_only=True)
-class LaneDelivery:
+class LaneStrategy:
     """Sends one message per call. Threads may use it concurrently for different aggregates.
 
-    It delegates to ``PipelinedDelivery`` while the event manager publishes runs, which may be
+    It delegates to ``PipelinedStrategy`` while the event manager publishes runs, which may be
     known only after that has started.
 
     Attributes:
@@ -81,11 +81,11 @@ class LaneDelivery:
     store: IOutboxStore | None = None
     start: StartTask = start_task
     _longest_call_seconds: float = attrs.field(init=False)
-    _pipelined: "PipelinedDelivery" = attrs.field(init=False)
+    _pipelined: "PipelinedStrategy" = attrs.field(init=False)
 
     @_pipelined.default
-    def _default_pipelined(self) -> "PipelinedDelivery":
-        return PipelinedDelivery(
+    def _default_pipelined(self) -> "PipelinedStrategy":
+        return PipelinedStrategy(
             publisher=self.publisher,
             classifier=self.classifier,
             monotonic=self.monotonic,
@@ -96,7 +96,7 @@ class LaneDelivery:
     def _default_longest_call(self) -> float:
         return self.publisher.longest_call.total_seconds()
 
-    def deliver(
+    def send(
         self,
         lane: Sequence[ClaimedMessage],
         *,
@@ -111,9 +111,9 @@ class LaneDelivery:
         """
         sender = sender or Sender()
         if len(lane) > 1 and publishes_runs(self.publisher):
-            self._pipelined.deliver(lane, sender, stopped)
+            self._pipelined.send(lane, sender, stopped)
         else:
-            self._deliver(lane, sender, stopped)
+            self._send_lane(lane, sender, stopped)
         return sender.results
 
     def batch_of(self, claimed: Sequence[ClaimedMessage], stopped: Callable[[], bool]) -> Batch:
@@ -122,7 +122,7 @@ class LaneDelivery:
             return self._pipelined.batch_of(claimed, stopped)
         return Batch(claimed, deque(lanes(claimed)), max(1, self.concurrency()), stopped)
 
-    def deliver_batch(self, batch: Batch) -> BatchResults:
+    def send_batch(self, batch: Batch) -> BatchResults:
         """Send a batch with as many concurrent lanes as the event manager supports.
 
         Returns when every message has a result; a failure in one lane is never raised. Ctrl-C
@@ -156,10 +156,10 @@ class LaneDelivery:
         def is_stopped() -> bool:
             return outcome.interrupt is not None or stopped()
 
-        deliver = self._pipelined.deliver if batch.is_pipelined else self._deliver
+        send = self._pipelined.send if batch.is_pipelined else self._send_lane
         try:
             while (group := batch.take()) is not None:
-                deliver(group, sender, is_stopped)
+                send(group, sender, is_stopped)
                 if own.interrupt is not None:
                     outcome.interrupt = own.interrupt
         finally:
@@ -198,7 +198,7 @@ class LaneDelivery:
         )
         return 1
 
-    def _deliver(
+    def _send_lane(
         self, lane: Sequence[ClaimedMessage], sender: Sender, stopped: Callable[[], bool]
     ) -> None:
         """Send one lane and append to ``sender.results``, which only this thread modifies."""
@@ -210,7 +210,7 @@ class LaneDelivery:
                 if not ends_in_lease(claimed, self._longest_call_seconds, self.monotonic()):
                     break
                 sender.call = claimed, time.monotonic()
-                is_sent = self._send(claimed, outcome)
+                is_sent = self._send_message(claimed, outcome)
                 tried += 1
                 if not is_sent:
                     break
@@ -229,13 +229,13 @@ class LaneDelivery:
         if tried < len(lane):
             outcome.untried += lane[tried:]
 
-    def _send(self, claimed: ClaimedMessage, outcome: BatchResults) -> bool:
+    def _send_message(self, claimed: ClaimedMessage, outcome: BatchResults) -> bool:
         """Send one message, add its result, and return whether it was confirmed."""
         if self.classifier.dead_letter_if_exhausted(claimed, outcome):
             return False
         response: object
         # For subscribers in this process.
-        token = current_delivery.set(DeliveryState(attempt=claimed.attempts + 1))
+        token = current_attempt.set(AttemptState(attempt=claimed.attempts + 1))
         send_token = current_send.set(SendContext(self.store, (claimed,), self.monotonic))
         try:
             response = self.publisher.publish_stored(claimed.message)
@@ -247,7 +247,7 @@ class LaneDelivery:
             response = error
         finally:
             current_send.reset(send_token)
-            current_delivery.reset(token)
+            current_attempt.reset(token)
         return self.classifier.classify(claimed, response, outcome)
 
 
@@ -286,7 +286,7 @@ def publishes_runs(publisher: IStoredEventPublisher) -> bool:
 
 
 @attrs.frozen(kw_only=True)
-class PipelinedDelivery:
+class PipelinedStrategy:
     """Sends pipelined batches, each holding the next message or run of every lane.
 
     Attributes:
@@ -310,7 +310,7 @@ class PipelinedDelivery:
         """Return a batch that one thread sends as a whole."""
         return Batch(claimed, deque([list(claimed)]), 1, stopped, is_pipelined=True)
 
-    def deliver_batch(self, batch: Batch) -> BatchResults:
+    def send_batch(self, batch: Batch) -> BatchResults:
         """Send a batch and return its results; a failure in one lane is never raised.
 
         Sending stops between calls when ``batch.stopped`` returns true, and on Ctrl-C, which is
@@ -325,11 +325,11 @@ class PipelinedDelivery:
     def work_on(self, batch: Batch, sender: Sender) -> None:
         """Send a batch in this thread, unless another thread has taken it."""
         try:
-            self.deliver(batch.take() or [], sender, batch.stopped)
+            self.send(batch.take() or [], sender, batch.stopped)
         finally:
             sender.is_done = True
 
-    def deliver(
+    def send(
         self, claimed: Sequence[ClaimedMessage], sender: Sender, stopped: Callable[[], bool]
     ) -> None:
         """Send messages and append to ``sender.results``, which only this thread modifies."""
@@ -450,22 +450,22 @@ class PipelinedDelivery:
         return _unconfirmed(runs, f"{method} returned {mismatch}")
 
 
-BatchDelivery = LaneDelivery | PipelinedDelivery
+SendStrategy = LaneStrategy | PipelinedStrategy
 
 
-def delivery_for(
+def strategy_for(
     publisher: IStoredEventPublisher,
     classifier: ResultClassifier,
     monotonic: Callable[[], float],
     start: StartTask,
     store: IOutboxStore | None = None,
-) -> BatchDelivery:
-    """Choose pipelined delivery if the event manager supports it, and lane delivery otherwise."""
+) -> SendStrategy:
+    """Choose pipelined sends if the event manager supports them, and single sends otherwise."""
     if is_pipelined(publisher):
-        return PipelinedDelivery(
+        return PipelinedStrategy(
             publisher=publisher, classifier=classifier, monotonic=monotonic, store=store
         )
-    return LaneDelivery(
+    return LaneStrategy(
         publisher=publisher, classifier=classifier, monotonic=monotonic, store=store, start=start
     )
 

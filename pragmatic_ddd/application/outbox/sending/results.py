@@ -1,4 +1,4 @@
-"""The progress and results of a batch, collected in memory and written to the store in bulk."""
+"""The progress and results of a batch, which are collected in memory and written together."""
 
 import logging
 import threading
@@ -194,7 +194,7 @@ class Batch:
         stopped: Returns whether sending must stop.
         is_pipelined: Whether a group may hold several aggregates.
         senders: Every thread that has worked on the batch.
-        outcome: The results of ``deliver_batch``, complete when it returns.
+        outcome: The results of ``send_batch``, complete when it returns.
         started_at: When the batch was created, by ``time.monotonic()``.
     """
 

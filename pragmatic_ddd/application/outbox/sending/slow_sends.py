@@ -1,7 +1,7 @@
 """Keeps the relay working while a send is slow.
 
 The relay's thread sends a batch itself and then records all its results at once. If the batch
-takes too long, a stand-in thread takes over the relay's other duties: it records results as they
+takes too long, a backup thread takes over the relay's other duties: it records results as they
 arrive, and claims and starts further batches. It never sends, so no handler can block it. The
 relay's thread resumes when nothing is in flight, so only one of the two ever claims or writes.
 
@@ -24,7 +24,7 @@ import attrs
 from pragmatic_ddd.application.background.threads import StartTask, Task, WakeUp
 from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
-from pragmatic_ddd.application.outbox.sending.ordered import BatchDelivery, join
+from pragmatic_ddd.application.outbox.sending.ordered import SendStrategy, join
 from pragmatic_ddd.application.outbox.sending.results import Batch, BatchResults, Sender
 from pragmatic_ddd.application.outbox.sending.timeouts import watchdog
 from pragmatic_ddd.ports.metrics import PublishPath
@@ -56,36 +56,36 @@ def log_slow_send(path: PublishPath, claimed: ClaimedMessage, timeout: dt.timede
     )
 
 
-def deliver_with_stand_in(
-    delivery: BatchDelivery,
+def send_with_backup(
+    strategy: SendStrategy,
     batch: Batch,
     after_seconds: float,
-    new_stand_in: Callable[[], "StandIn"],
+    new_backup: Callable[[], "BackupRelay"],
 ) -> BatchResults:
-    """Send a batch, starting a stand-in if it is slow, and return the unwritten results."""
-    started: list[tuple[StandIn, Task]] = []
+    """Send a batch, starting a backup thread if it is slow, and return the unwritten results."""
+    started: list[tuple[BackupRelay, Task]] = []
 
-    def start_stand_in() -> None:
-        stand_in = new_stand_in()
-        task = Task("outbox-relay-stand-in", lambda: stand_in.context.copy().run(stand_in.run))
-        if task.begin(stand_in.start):
-            started.append((stand_in, task))
+    def start_backup() -> None:
+        backup = new_backup()
+        task = Task("outbox-relay-backup", lambda: backup.context.copy().run(backup.run))
+        if task.begin(backup.start):
+            started.append((backup, task))
 
     try:
-        with watchdog().watching(after_seconds, start_stand_in):
-            outcome = delivery.deliver_batch(batch)
+        with watchdog().watching(after_seconds, start_backup):
+            outcome = strategy.send_batch(batch)
         if not started:
             return outcome
-        stand_in, task = started[0]
-        stand_in.relay_returned()
+        backup, task = started[0]
+        backup.relay_returned()
         join(task, outcome)
     except BaseException:  # a second Ctrl-C: only one thread may use the store afterwards
-        for stand_in, task in started:
-            stand_in.abort()
+        for backup, task in started:
+            backup.abort()
             task.join()
         raise
     rest = BatchResults()
-    rest.lost, rest.interrupt = stand_in.lost, outcome.interrupt
+    rest.lost, rest.interrupt = backup.lost, outcome.interrupt
     return rest
 
 
@@ -98,18 +98,18 @@ class _Seen:
 
 
 @attrs.define(kw_only=True, eq=False)
-class StandIn:
+class BackupRelay:
     """Runs the relay from the moment that a batch is slow until nothing is in flight.
 
     Attributes:
         first: The batch that the relay's thread is sending.
         context: The context variables of the relay's thread, on which handlers may rely.
-        delivery: Sends the batches.
+        strategy: Sends the batches.
         start: Runs a task in another thread.
         send_timeout: When a sender stops counting against the event manager's concurrency.
         lease: How long a claim lasts.
         record: Writes results, keeping any that it cannot write for its next call.
-        claim: Returns the next messages and their ``Batch.stopped``. If ``None``, the stand-in
+        claim: Returns the next messages and their ``Batch.stopped``. If ``None``, the backup thread
             claims nothing.
         after_claim: Takes the number of messages claimed, runs maintenance and returns the delay
             until the next claim.
@@ -121,7 +121,7 @@ class StandIn:
 
     first: Batch
     context: contextvars.Context
-    delivery: BatchDelivery
+    strategy: SendStrategy
     start: StartTask
     send_timeout: dt.timedelta
     lease: dt.timedelta
@@ -262,7 +262,7 @@ class StandIn:
             else:
                 to_send.append(claim)
         if to_send:
-            self._add(self.delivery.batch_of(to_send, lambda: stopped() or self._is_stopped()))
+            self._add(self.strategy.batch_of(to_send, lambda: stopped() or self._is_stopped()))
         self.record(blocked)
         delay = self.after_claim(len(claimed)).total_seconds()
         self._claim_at = min([time.monotonic() + delay, *self._renew_at.values()])
@@ -294,7 +294,7 @@ class StandIn:
             call, seen = sender.call, self._seen.setdefault(sender, _Seen())
             if call is not None and call is not seen.reported and self._is_overdue(sender):
                 seen.reported = call
-                if not self.delivery.classifier.health.is_away:  # an outage is logged once
+                if not self.strategy.classifier.health.is_away:  # an outage is logged once
                     log_slow_send(PublishPath.RELAY, call[0], self.send_timeout)
 
     def _start_senders(self) -> None:
@@ -308,7 +308,7 @@ class StandIn:
 
         def work() -> None:
             try:
-                self.context.copy().run(self.delivery.work_on, batch, sender)
+                self.context.copy().run(self.strategy.work_on, batch, sender)
             finally:
                 self.wake_up.notify()
 

@@ -6,14 +6,14 @@ import threading
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.outbox.config import BULK_SIZE
+from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.application.outbox.relay import copying
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
 from pragmatic_ddd.ports.outbox_message import Delivered, FailedTry
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations.doctor.row_checks import unclaimed_rows
-from pragmatic_ddd_sqlalchemy.store import head_start
+from pragmatic_ddd_sqlalchemy.store import priority
 from tests.adapters.app.wiring.test_capabilities import Proxy
 from tests.support.durable.service import (
     HOUR,
@@ -29,7 +29,7 @@ from tests.support.durable.service import (
 from tests.support.waiting import eventually
 
 LEASE = dt.timedelta(minutes=1)
-HEAD_START = dt.timedelta(seconds=head_start.HEAD_START_SECONDS)
+BACKDATING = dt.timedelta(seconds=priority.BACKDATING_SECONDS)
 _UNSENT = "SELECT id FROM outbox_message WHERE status <> 'SENT'"
 _UNCLAIMED = "SELECT id FROM outbox_message WHERE claim_token IS NULL"
 
@@ -37,7 +37,7 @@ _UNCLAIMED = "SELECT id FROM outbox_message WHERE claim_token IS NULL"
 @pytest.fixture
 def writer(new_engine, monkeypatch):
     """An application that only stores, so that the test is the relay."""
-    monkeypatch.setattr(head_start, "_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr(priority, "_INTERVAL_SECONDS", 0.0)
     app = an_app(new_engine(), roles=[])
     yield app
     app.store.close()
@@ -50,7 +50,7 @@ def commit(app, *aggregates):
             app.outbox.recorder(session).record("order", aggregate, event)
 
 
-def bulk(name, size=BULK_SIZE):
+def bulk(name, size=LARGE_COMMIT_SIZE):
     return [f"{name}{number}" for number in range(size)]
 
 
@@ -84,7 +84,7 @@ def age(app, by):
 
 @on_every_database
 def test_small_commits_pass_the_bulks_around_them_and_stay_oldest_first(writer):
-    largest_small = bulk("small", BULK_SIZE - 1)
+    largest_small = bulk("small", LARGE_COMMIT_SIZE - 1)
     commit(writer, *bulk("early"))
     commit(writer, "reset")
     commit(writer, *largest_small)
@@ -97,7 +97,7 @@ def test_small_commits_pass_the_bulks_around_them_and_stay_oldest_first(writer):
 
 
 def test_events_that_one_transaction_records_on_a_connection_add_up_to_a_bulk(writer):
-    aggregates = bulk("order", 2 * BULK_SIZE)
+    aggregates = bulk("order", 2 * LARGE_COMMIT_SIZE)
     with writer.engine.connect() as connection:
         for transaction in (aggregates, ["reset"]):
             for aggregate in transaction:
@@ -105,7 +105,7 @@ def test_events_that_one_transaction_records_on_a_connection_add_up_to_a_bulk(wr
                 writer.outbox.recorder(connection).record("order", aggregate, event)
             connection.commit()
 
-    assert aggregates_of(send_all(writer.store)).index("reset") <= BULK_SIZE
+    assert aggregates_of(send_all(writer.store)).index("reset") <= LARGE_COMMIT_SIZE
 
 
 @on_every_database
@@ -121,19 +121,19 @@ def test_an_outbox_that_is_wired_by_hand_stays_oldest_first(writer):
 @on_every_database
 @pytest.mark.parametrize("batch_size", [1, 7])
 def test_a_small_commit_does_not_pass_a_bulk_of_its_own_aggregate(writer, batch_size):
-    commit(writer, *["shared"] * BULK_SIZE)
+    commit(writer, *["shared"] * LARGE_COMMIT_SIZE)
     commit(writer, "shared")
 
     row_ids = [message.id for message in send_all(writer.store, batch_size)]
 
-    assert len(row_ids) == BULK_SIZE + 1
+    assert len(row_ids) == LARGE_COMMIT_SIZE + 1
     assert row_ids == sorted(row_ids)
 
 
 @on_every_database
-def test_no_commit_passes_a_bulk_that_has_waited_for_the_head_start(writer):
+def test_no_commit_passes_a_bulk_that_has_waited_as_long_as_the_backdating(writer):
     commit(writer, *bulk("early"))
-    age(writer, HEAD_START + MILLISECOND)
+    age(writer, BACKDATING + MILLISECOND)
     commit(writer, "reset")
 
     assert aggregates_of(send_all(writer.store)) == [*bulk("early"), "reset"]
@@ -191,7 +191,7 @@ def test_new_commits_do_not_starve_an_expired_lease(writer, is_wired_by_hand):
 
 
 @on_every_database
-def test_the_head_start_ends_no_backoff_and_no_lease(writer):
+def test_backdating_ends_no_backoff_and_no_lease(writer):
     commit(writer, "leased", "failed", *bulk("other", 3))
     _, failed = writer.store.claim_pending(batch_size=2, lease=LEASE)
     failure = FailedTry(claimed=failed, error="refused", counted=True, retry_in=LEASE)
@@ -201,7 +201,7 @@ def test_the_head_start_ends_no_backoff_and_no_lease(writer):
 
 
 @on_every_database
-def test_a_head_start_does_not_count_as_waiting(writer):
+def test_backdating_does_not_count_as_waiting(writer):
     commit(writer, "reset")
     [(message_id,)] = rows(writer.engine, "SELECT message_id FROM outbox_message")
 
@@ -306,4 +306,4 @@ def test_a_bulk_keeps_the_eager_workers_if_the_relay_would_send_one_event_at_a_t
         commit(app, *bulk("order"))
 
         assert eager_of(app)._threads
-        eventually(lambda: len(broker.sent) == BULK_SIZE)
+        eventually(lambda: len(broker.sent) == LARGE_COMMIT_SIZE)

@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox import relay_progress
-from pragmatic_ddd.application.outbox.config import BULK_SIZE
+from pragmatic_ddd.application.outbox.config import LARGE_COMMIT_SIZE
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher, EagerWorker
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.errors import OutboxStoreError
@@ -38,13 +38,13 @@ UNCLAIMED = "SELECT id FROM outbox_message WHERE claim_token IS NULL"
 def workers_may_send(monkeypatch):
     """Hold the eager workers, as a distant database or broker would."""
     may_send = threading.Event()
-    deliver = EagerWorker._deliver
+    deliver = EagerWorker._send
 
     def deliver_when_allowed(*arguments):
         may_send.wait(PATIENCE.total_seconds())
         return deliver(*arguments)
 
-    monkeypatch.setattr(EagerWorker, "_deliver", deliver_when_allowed)
+    monkeypatch.setattr(EagerWorker, "_send", deliver_when_allowed)
     monkeypatch.setattr(relay_progress, "_MAX_BUSY_SECONDS", PATIENCE.total_seconds())
     monkeypatch.setattr(relay_progress, "_POLL_AFTER_BURST", HOUR)
     return may_send
@@ -75,7 +75,7 @@ def running(app, workers_may_send):
             workers_may_send.set()
 
 
-def pile_up(app, waiting=BULK_SIZE):
+def pile_up(app, waiting=LARGE_COMMIT_SIZE):
     """Occupy the worker with the aggregate "first", and queue more events behind it."""
     queue = eager_of(app)._queue
     commit(app, "first")
@@ -106,18 +106,18 @@ def test_the_relay_takes_commits_until_the_pile_is_gone(
     assert eager_of(service).wait_until_idle(PATIENCE)
     commit(service, "after")
 
-    eventually(lambda: metrics.count("published", path=PublishPath.EAGER) == BULK_SIZE + 2)
+    eventually(lambda: metrics.count("published", path=PublishPath.EAGER) == LARGE_COMMIT_SIZE + 2)
     assert metrics.count("published", path=PublishPath.RELAY) == 1
     assert metrics.count("left_to_relay") == 1
 
 
 def test_a_shorter_queue_keeps_the_eager_path(service, metrics, workers_may_send):
-    pile_up(service, BULK_SIZE - 1)
+    pile_up(service, LARGE_COMMIT_SIZE - 1)
 
     commit(service, "next")
     workers_may_send.set()
 
-    eventually(lambda: metrics.count("published", path=PublishPath.EAGER) == BULK_SIZE + 1)
+    eventually(lambda: metrics.count("published", path=PublishPath.EAGER) == LARGE_COMMIT_SIZE + 1)
     assert metrics.count("left_to_relay") == 0
 
 
@@ -125,16 +125,16 @@ def test_events_behind_a_slow_send_of_their_own_aggregate_are_not_a_pile(service
     pile_up(service, 2)
 
     for _ in range(3):
-        commit(service, *["first"] * (BULK_SIZE // 2))
+        commit(service, *["first"] * (LARGE_COMMIT_SIZE // 2))
 
     assert metrics.count("left_to_relay") == 0
 
 
 def test_a_few_busy_aggregates_can_be_a_pile(service, database):
     pile_up(service, 2)
-    commit(service, *["second"] * (BULK_SIZE // 2))
-    commit(service, *["third"] * (BULK_SIZE // 2))
-    eventually(lambda: eager_of(service)._queue.has_ready_messages(BULK_SIZE))
+    commit(service, *["second"] * (LARGE_COMMIT_SIZE // 2))
+    commit(service, *["third"] * (LARGE_COMMIT_SIZE // 2))
+    eventually(lambda: eager_of(service)._queue.has_ready_messages(LARGE_COMMIT_SIZE))
 
     commit(service, "during")
 
@@ -226,7 +226,7 @@ def test_a_store_in_which_it_could_not_pass_a_bulk_keeps_the_eager_path(
         pile_up(app)
         commit(app, "during")
 
-    assert metrics.count("published", path=PublishPath.EAGER) == BULK_SIZE + 2
+    assert metrics.count("published", path=PublishPath.EAGER) == LARGE_COMMIT_SIZE + 2
 
 
 def test_the_relay_polls_for_a_commit_that_another_process_blocks(service, database, monkeypatch):
@@ -279,7 +279,7 @@ def test_a_relay_that_cannot_send_gets_no_commits(
     commit(service, "during")
     workers_may_send.set()
 
-    eventually(lambda: metrics.count("published", path=PublishPath.EAGER) == BULK_SIZE + 2)
+    eventually(lambda: metrics.count("published", path=PublishPath.EAGER) == LARGE_COMMIT_SIZE + 2)
 
 
 def test_a_relay_with_a_backlog_gets_commits_only_after_it_has_caught_up(new_engine, monkeypatch):

@@ -232,7 +232,9 @@ def test_a_failed_prefetch_is_retried(
 
 
 def test_nothing_is_prefetched_after_a_slow_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(f"{RelayRounds.__module__}.SLOW_BATCH_SECONDS", 600)  # a stand-in claims
+    monkeypatch.setattr(
+        f"{RelayRounds.__module__}.SLOW_BATCH_SECONDS", 600
+    )  # a backup thread claims
     sent = []
 
     def now() -> float:
@@ -515,7 +517,7 @@ def store_pairs(store: ConcurrentStore, count: int) -> None:
 def test_threads_are_reused_between_batches_and_end_at_shutdown(
     store: ConcurrentStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A slow batch would start a stand-in, which needs more threads.
+    # A slow batch would start a backup thread, which needs more threads.
     monkeypatch.setattr(f"{RelayRounds.__module__}.SLOW_BATCH_SECONDS", 600)
     store_pairs(store, 30)
     publisher = InPairs()

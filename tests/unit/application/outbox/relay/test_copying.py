@@ -12,7 +12,7 @@ from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue
 from pragmatic_ddd.ports.outbox_copy import Copied
 
-OF_A_NEW_BULK = Copied(
+OF_A_LARGE_COMMIT = Copied(
     event_types=["newsletter"],
     sent=[],
     queues=[],
@@ -64,8 +64,8 @@ def rounds_with(result):
         ({"queues": [IDLE_QUEUE]}, False),
     ],
 )
-def test_only_a_new_bulk_for_busy_subscribers_is_paced(differences, pauses):
-    rounds = rounds_with(attrs.evolve(OF_A_NEW_BULK, **differences))
+def test_only_a_new_large_commit_for_busy_subscribers_is_paced(differences, pauses):
+    rounds = rounds_with(attrs.evolve(OF_A_LARGE_COMMIT, **differences))
 
     rounds.next()
 
@@ -74,7 +74,7 @@ def test_only_a_new_bulk_for_busy_subscribers_is_paced(differences, pauses):
 
 @pytest.mark.parametrize(
     ("result", "warnings"),
-    [(RejectedError("rejected"), 1), (attrs.evolve(OF_A_NEW_BULK, event_types=[]), 0)],
+    [(RejectedError("rejected"), 1), (attrs.evolve(OF_A_LARGE_COMMIT, event_types=[]), 0)],
 )
 def test_useless_copies_are_suspended_for_at_most_a_minute(result, warnings, caplog):
     rounds = rounds_with(result)

@@ -38,7 +38,7 @@ from tests.support.outbox_builders import (
     store_owned,
 )
 
-POLL = dt.timedelta(seconds=25)  # shorter than the interval of any maintenance job
+POLL = dt.timedelta(seconds=25)  # shorter than the interval of any maintenance task
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Scheduling and error handling of the relay's maintenance jobs."""
+"""Scheduling and error handling of the relay's maintenance tasks."""
 
 import datetime as dt
 

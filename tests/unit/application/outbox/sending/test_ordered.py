@@ -1,4 +1,4 @@
-"""LaneDelivery: ordering, failures, leases, concurrency and Ctrl-C."""
+"""LaneStrategy: ordering, failures, leases, concurrency and Ctrl-C."""
 
 import datetime as dt
 import logging
@@ -12,7 +12,7 @@ import pytest
 from pragmatic_ddd.application.outbox import BrokerHealth
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.sending.failure_classification import ResultClassifier
-from pragmatic_ddd.application.outbox.sending.ordered import LaneDelivery, lanes
+from pragmatic_ddd.application.outbox.sending.ordered import LaneStrategy, lanes
 from pragmatic_ddd.application.outbox.sending.results import Batch, BatchResults
 from pragmatic_ddd.errors import BrokerUnavailableError, UnknownEventTypeError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, PublishPath, Receipt
@@ -31,9 +31,9 @@ from pragmatic_ddd_local import CountingMetrics
 from tests.support.outbox_builders import (
     DEADLINE,
     a_claim,
-    deliver_all,
     eventually,
     seconds,
+    send_all,
     simulated_ctrl_c,
 )
 
@@ -49,8 +49,8 @@ def metrics() -> CountingMetrics:
 
 
 @pytest.fixture
-def delivery(publisher: ScriptedPublisher, metrics: CountingMetrics) -> LaneDelivery:
-    return LaneDelivery(
+def strategy(publisher: ScriptedPublisher, metrics: CountingMetrics) -> LaneStrategy:
+    return LaneStrategy(
         publisher=publisher,
         classifier=ResultClassifier(
             health=BrokerHealth(),
@@ -82,9 +82,9 @@ def test_messages_are_grouped_by_aggregate_in_their_order() -> None:
 
 
 def test_a_lane_is_sent_in_order_with_its_receipts(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
-    outcome = delivery.deliver([a_claim(row) for row in (1, 2, 3)], stopped=never)
+    outcome = strategy.send([a_claim(row) for row in (1, 2, 3)], stopped=never)
 
     assert publisher.delivered_ids() == ["m1", "m2", "m3"]
     assert sent(outcome) == [1, 2, 3]
@@ -93,11 +93,11 @@ def test_a_lane_is_sent_in_order_with_its_receipts(
 
 
 def test_the_first_failure_stops_the_lane_and_the_rest_is_untried(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     publisher.on("m2", fails("no disk"))
 
-    outcome = delivery.deliver([a_claim(row) for row in (1, 2, 3, 4)], stopped=never)
+    outcome = strategy.send([a_claim(row) for row in (1, 2, 3, 4)], stopped=never)
 
     assert sent(outcome) == [1]
     assert [failure.claimed.id for failure in outcome.failed] == [2]
@@ -106,11 +106,11 @@ def test_the_first_failure_stops_the_lane_and_the_rest_is_untried(
 
 
 def test_a_failure_carries_its_error_and_an_exponential_backoff(
-    delivery: LaneDelivery, publisher: ScriptedPublisher, metrics: CountingMetrics
+    strategy: LaneStrategy, publisher: ScriptedPublisher, metrics: CountingMetrics
 ) -> None:
     publisher.next(fails("no disk"))
 
-    outcome = delivery.deliver([a_claim(1, failures=3, attempts=3)], stopped=never)
+    outcome = strategy.send([a_claim(1, failures=3, attempts=3)], stopped=never)
 
     (failed,) = outcome.failed
     assert failed.counted
@@ -121,39 +121,39 @@ def test_a_failure_carries_its_error_and_an_exponential_backoff(
 
 
 def test_an_outage_is_not_counted(
-    delivery: LaneDelivery, publisher: ScriptedPublisher, metrics: CountingMetrics
+    strategy: LaneStrategy, publisher: ScriptedPublisher, metrics: CountingMetrics
 ) -> None:
     publisher.next(unavailable())
 
-    outcome = delivery.deliver([a_claim(1, attempts=9)], stopped=never)
+    outcome = strategy.send([a_claim(1, attempts=9)], stopped=never)
 
     assert not outcome.failed[0].counted
     assert metrics.count("publish_failed", counted=False) == 1
 
 
 def test_a_message_with_an_expired_lease_is_not_sent(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     almost_over = 100.0 + 3.0  # a send that takes the longest call would end with the lease
 
-    outcome = delivery.deliver([a_claim(1, deadline=almost_over), a_claim(2)], stopped=never)
+    outcome = strategy.send([a_claim(1, deadline=almost_over), a_claim(2)], stopped=never)
 
     assert publisher.tried == []
     assert rows(outcome.untried) == [1, 2]
 
 
 def test_a_message_within_its_lease_is_sent(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
-    outcome = delivery.deliver([a_claim(1, deadline=103.001)], stopped=never)
+    outcome = strategy.send([a_claim(1, deadline=103.001)], stopped=never)
 
     assert sent(outcome) == [1]
 
 
-def test_nothing_more_is_sent_after_a_stop(delivery: LaneDelivery) -> None:
+def test_nothing_more_is_sent_after_a_stop(strategy: LaneStrategy) -> None:
     answers = iter([False, False, True])
 
-    outcome = delivery.deliver([a_claim(row) for row in (1, 2, 3)], stopped=lambda: next(answers))
+    outcome = strategy.send([a_claim(row) for row in (1, 2, 3)], stopped=lambda: next(answers))
 
     assert sent(outcome) == [1, 2]
     assert rows(outcome.untried) == [3]
@@ -161,11 +161,11 @@ def test_nothing_more_is_sent_after_a_stop(delivery: LaneDelivery) -> None:
 
 @pytest.mark.parametrize("value", [None, True, "receipt", object()])
 def test_only_a_receipt_confirms_a_message(
-    delivery: LaneDelivery, publisher: ScriptedPublisher, value: object
+    strategy: LaneStrategy, publisher: ScriptedPublisher, value: object
 ) -> None:
     publisher.next(returns(value))
 
-    outcome = delivery.deliver([a_claim(1)], stopped=never)
+    outcome = strategy.send([a_claim(1)], stopped=never)
 
     assert not outcome.sent
     assert "instead of a receipt" in outcome.failed[0].error
@@ -173,11 +173,11 @@ def test_only_a_receipt_confirms_a_message(
 
 
 def test_a_final_error_is_dead_lettered_immediately(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     publisher.next(rejects("too large"))
 
-    outcome = delivery.deliver([a_claim(1), a_claim(2)], stopped=never)
+    outcome = strategy.send([a_claim(1), a_claim(2)], stopped=never)
 
     assert [failure.claimed.id for failure in outcome.dead] == [1]
     assert outcome.dead[0].counted
@@ -185,22 +185,22 @@ def test_a_final_error_is_dead_lettered_immediately(
 
 
 def test_an_unknown_event_type_is_retried(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     publisher.next(raises(UnknownEventTypeError("shop.order.new", 2)))
 
-    outcome = delivery.deliver([a_claim(1)], stopped=never)
+    outcome = strategy.send([a_claim(1)], stopped=never)
 
     assert len(outcome.failed) == 1
 
 
 @pytest.mark.parametrize(("attempts", "is_dead"), [(8, False), (9, True), (10, True)])
 def test_a_message_is_dead_lettered_on_its_last_attempt(
-    delivery: LaneDelivery, publisher: ScriptedPublisher, attempts: int, is_dead: bool
+    strategy: LaneStrategy, publisher: ScriptedPublisher, attempts: int, is_dead: bool
 ) -> None:
     publisher.next(fails())
 
-    outcome = delivery.deliver([a_claim(1, attempts=attempts)], stopped=never)
+    outcome = strategy.send([a_claim(1, attempts=attempts)], stopped=never)
 
     assert len(publisher.tried) == 1
     assert bool(outcome.dead) is is_dead
@@ -208,11 +208,11 @@ def test_a_message_is_dead_lettered_on_its_last_attempt(
 
 
 def test_expired_row_at_max_attempts_is_dead_lettered(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     lane = [a_claim(1, attempts=10, taken_over=True), a_claim(2)]
 
-    outcome = delivery.deliver(lane, stopped=never)
+    outcome = strategy.send(lane, stopped=never)
 
     assert publisher.tried == []
     (dead,) = outcome.dead
@@ -221,15 +221,15 @@ def test_expired_row_at_max_attempts_is_dead_lettered(
     assert rows(outcome.untried) == [2]
 
 
-def test_expired_row_below_max_attempts_is_sent(delivery: LaneDelivery) -> None:
-    outcome = delivery.deliver([a_claim(1, attempts=9, taken_over=True)], stopped=never)
+def test_expired_row_below_max_attempts_is_sent(strategy: LaneStrategy) -> None:
+    outcome = strategy.send([a_claim(1, attempts=9, taken_over=True)], stopped=never)
 
     assert sent(outcome) == [1]
 
 
-def test_unexpired_row_at_max_attempts_is_sent(delivery: LaneDelivery) -> None:
+def test_unexpired_row_at_max_attempts_is_sent(strategy: LaneStrategy) -> None:
     """The limit may have been lowered since the last attempt, so it gets one more."""
-    outcome = delivery.deliver([a_claim(1, attempts=10)], stopped=never)
+    outcome = strategy.send([a_claim(1, attempts=10)], stopped=never)
 
     assert sent(outcome) == [1]
 
@@ -240,14 +240,14 @@ def exits(_: OutboxMessage, __: Callable[[], Receipt]) -> Receipt:
 
 @pytest.mark.parametrize("step", [raises(ZeroDivisionError("a bug")), exits])
 def test_code_that_breaks_the_contract_fails_its_own_message_only(
-    delivery: LaneDelivery,
+    strategy: LaneStrategy,
     publisher: ScriptedPublisher,
     caplog: pytest.LogCaptureFixture,
     step: Step,
 ) -> None:
     publisher.on("m1", step)
 
-    outcome = deliver_all(delivery, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
+    outcome = send_all(strategy, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
 
     assert [failure.claimed.id for failure in outcome.failed] == [1]
     assert sent(outcome) == [2]
@@ -257,11 +257,11 @@ def test_code_that_breaks_the_contract_fails_its_own_message_only(
 
 
 def test_a_failure_that_does_not_count_is_logged_too_unless_it_is_an_outage(
-    delivery: LaneDelivery, publisher: ScriptedPublisher, caplog: pytest.LogCaptureFixture
+    strategy: LaneStrategy, publisher: ScriptedPublisher, caplog: pytest.LogCaptureFixture
 ) -> None:
     publisher.on("m1", goes_unconfirmed())
 
-    delivery.deliver([a_claim(1)], stopped=never)
+    strategy.send([a_claim(1)], stopped=never)
 
     (record,) = caplog.records
     assert "m1" in record.getMessage()
@@ -269,7 +269,7 @@ def test_a_failure_that_does_not_count_is_logged_too_unless_it_is_an_outage(
     caplog.clear()
     with publisher.always(unavailable()):
         for number in range(2, 5):
-            delivery.deliver([a_claim(number)], stopped=never)
+            strategy.send([a_claim(number)], stopped=never)
     (record,) = caplog.records
     assert (
         "cannot send, messages wait in the outbox: broker is not available" in record.getMessage()
@@ -281,12 +281,12 @@ def interrupts(_: OutboxMessage, __: Callable[[], Receipt]) -> Receipt:
 
 
 def test_ctrl_c_stops_every_aggregate_and_keeps_the_confirmed_results(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     publisher.on("m2", interrupts)
     claims = [a_claim(1, of="a"), a_claim(2, of="a"), a_claim(3, of="a"), a_claim(4, of="b")]
 
-    outcome = deliver_all(delivery, claims, stopped=never)
+    outcome = send_all(strategy, claims, stopped=never)
 
     assert isinstance(outcome.interrupt, KeyboardInterrupt)
     assert sent(outcome) == [1]
@@ -295,7 +295,7 @@ def test_ctrl_c_stops_every_aggregate_and_keeps_the_confirmed_results(
 
 
 def test_ctrl_c_waits_for_the_send_in_another_thread(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     publisher.side_by_side = 2
     both_send = threading.Barrier(2)
@@ -310,14 +310,14 @@ def test_ctrl_c_waits_for_the_send_in_another_thread(
         return confirm()
 
     with publisher.always(step):
-        outcome = deliver_all(delivery, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
+        outcome = send_all(strategy, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
 
     assert outcome.interrupt is not None
     assert (len(outcome.sent), len(outcome.untried)) == (1, 1)
 
 
 def test_ctrl_c_while_joining_another_thread_still_waits_for_it(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     publisher.side_by_side = 2
     both_send = threading.Barrier(2)
@@ -330,14 +330,14 @@ def test_ctrl_c_while_joining_another_thread_still_waits_for_it(
         return confirm()
 
     with simulated_ctrl_c() as user, publisher.always(step):
-        outcome = deliver_all(delivery, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
+        outcome = send_all(strategy, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
 
     assert outcome.interrupt is not None
     assert (len(outcome.sent), len(outcome.untried)) == (2, 0)
 
 
 def test_aggregates_are_sent_concurrently_if_the_publisher_allows_it(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     publisher.side_by_side = 3
     together = threading.Barrier(3)
@@ -347,15 +347,13 @@ def test_aggregates_are_sent_concurrently_if_the_publisher_allows_it(
         return confirm()
 
     with publisher.always(meets):
-        outcome = deliver_all(
-            delivery, [a_claim(row, of=str(row)) for row in range(6)], stopped=never
-        )
+        outcome = send_all(strategy, [a_claim(row, of=str(row)) for row in range(6)], stopped=never)
 
     assert sorted(sent(outcome)) == list(range(6))
 
 
 def test_concurrency_does_not_exceed_the_publishers_limit(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     publisher.side_by_side = 2
     gate = threading.Event()
@@ -363,7 +361,7 @@ def test_concurrency_does_not_exceed_the_publishers_limit(
 
     def run() -> None:
         claims = [a_claim(row, of=str(row)) for row in range(5)]
-        results.append(deliver_all(delivery, claims, stopped=never))
+        results.append(send_all(strategy, claims, stopped=never))
 
     with publisher.always(waits_for(gate)):
         thread = threading.Thread(target=run)
@@ -377,7 +375,7 @@ def test_concurrency_does_not_exceed_the_publishers_limit(
 
 
 def test_an_error_in_classifying_a_failure_loses_no_message(
-    delivery: LaneDelivery, publisher: ScriptedPublisher, monkeypatch: pytest.MonkeyPatch
+    strategy: LaneStrategy, publisher: ScriptedPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(*_: object, **__: object) -> None:
         raise ZeroDivisionError
@@ -385,8 +383,8 @@ def test_an_error_in_classifying_a_failure_loses_no_message(
     monkeypatch.setattr(ResultClassifier, "_log_failure", broken)
     publisher.on("m2", fails())
 
-    outcome = deliver_all(
-        delivery, [a_claim(1, of="a"), a_claim(2, of="a"), a_claim(3, of="b")], stopped=never
+    outcome = send_all(
+        strategy, [a_claim(1, of="a"), a_claim(2, of="a"), a_claim(3, of="b")], stopped=never
     )
 
     assert sent(outcome) == [1, 3]
@@ -394,7 +392,7 @@ def test_an_error_in_classifying_a_failure_loses_no_message(
 
 
 def test_sending_continues_with_fewer_threads_if_no_more_can_be_started(
-    delivery: LaneDelivery,
+    strategy: LaneStrategy,
     publisher: ScriptedPublisher,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -405,7 +403,7 @@ def test_sending_continues_with_fewer_threads_if_no_more_can_be_started(
     publisher.side_by_side = 4
     monkeypatch.setattr(threading.Thread, "start", refuse)
 
-    outcome = deliver_all(delivery, [a_claim(row, of=str(row)) for row in range(5)], stopped=never)
+    outcome = send_all(strategy, [a_claim(row, of=str(row)) for row in range(5)], stopped=never)
 
     assert len(outcome.sent) == 5
     assert "cannot start more threads" in caplog.text
@@ -419,11 +417,11 @@ class UnspeakableError(Exception):
 
 
 def test_an_error_whose_str_raises_uses_an_attempt(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     publisher.on("m2", raises(UnspeakableError()))
 
-    outcome = delivery.deliver([a_claim(1), a_claim(2), a_claim(3)], stopped=never)
+    outcome = strategy.send([a_claim(1), a_claim(2), a_claim(3)], stopped=never)
 
     assert sent(outcome) == [1]
     assert rows(outcome.untried) == [3]
@@ -432,10 +430,10 @@ def test_an_error_whose_str_raises_uses_an_attempt(
     assert failed.error == "UnspeakableError, whose text raises RuntimeError"
 
 
-def test_an_error_between_two_sends_defers_the_remaining_messages(delivery: LaneDelivery) -> None:
+def test_an_error_between_two_sends_defers_the_remaining_messages(strategy: LaneStrategy) -> None:
     answers = iter([False])
 
-    outcome = delivery.deliver([a_claim(1), a_claim(2), a_claim(3)], stopped=lambda: next(answers))
+    outcome = strategy.send([a_claim(1), a_claim(2), a_claim(3)], stopped=lambda: next(answers))
 
     assert sent(outcome) == [1]
     (failed,) = outcome.failed
@@ -446,7 +444,7 @@ def test_an_error_between_two_sends_defers_the_remaining_messages(delivery: Lane
 
 
 def test_an_interrupt_raised_in_a_thread_does_not_end_it(
-    delivery: LaneDelivery, publisher: ScriptedPublisher
+    strategy: LaneStrategy, publisher: ScriptedPublisher
 ) -> None:
     def interrupt(_: OutboxMessage, __: Callable[[], Receipt]) -> Receipt:
         raise KeyboardInterrupt
@@ -454,7 +452,7 @@ def test_an_interrupt_raised_in_a_thread_does_not_end_it(
     publisher.on("m1", interrupt)
     outcomes: list[BatchResults] = []
     thread = threading.Thread(
-        target=lambda: outcomes.append(delivery.deliver([a_claim(1)], stopped=never))
+        target=lambda: outcomes.append(strategy.send([a_claim(1)], stopped=never))
     )
     thread.start()
     thread.join(DEADLINE.total_seconds())
@@ -463,7 +461,7 @@ def test_an_interrupt_raised_in_a_thread_does_not_end_it(
 
 
 def test_ctrl_c_between_two_aggregates_loses_no_message(
-    delivery: LaneDelivery, monkeypatch: pytest.MonkeyPatch
+    strategy: LaneStrategy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     take = Batch.take
     left = iter([False, True])
@@ -476,7 +474,7 @@ def test_ctrl_c_between_two_aggregates_loses_no_message(
     monkeypatch.setattr(Batch, "take", interrupted)
     claims = [a_claim(row, of=str(row)) for row in (1, 2, 3)]
 
-    outcome = deliver_all(delivery, claims, stopped=never)
+    outcome = send_all(strategy, claims, stopped=never)
 
     assert outcome.interrupt is not None
     assert sent(outcome) == [1]
@@ -502,7 +500,7 @@ class OddPublisher:
 def test_messages_are_sent_despite_an_invalid_concurrency_limit(
     said: object, caplog: pytest.LogCaptureFixture
 ) -> None:
-    delivery = LaneDelivery(
+    strategy = LaneStrategy(
         publisher=OddPublisher(said),
         classifier=ResultClassifier(
             health=BrokerHealth(),
@@ -515,7 +513,7 @@ def test_messages_are_sent_despite_an_invalid_concurrency_limit(
     )
     claims = [a_claim(number, of=str(number)) for number in (1, 2, 3)]
 
-    outcome = deliver_all(delivery, claims, stopped=lambda: False)
+    outcome = send_all(strategy, claims, stopped=lambda: False)
 
     assert len(outcome.sent) == 3
     errors = [record for record in caplog.records if record.levelno == logging.ERROR]

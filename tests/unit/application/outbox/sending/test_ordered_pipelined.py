@@ -1,4 +1,4 @@
-"""PipelinedDelivery: many aggregates per call, each in order and isolated from the others."""
+"""PipelinedStrategy: many aggregates per call, each in order and isolated from the others."""
 
 import datetime as dt
 import logging
@@ -11,7 +11,7 @@ import pytest
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.sending.failure_classification import ResultClassifier
-from pragmatic_ddd.application.outbox.sending.ordered import PipelinedDelivery
+from pragmatic_ddd.application.outbox.sending.ordered import PipelinedStrategy
 from pragmatic_ddd.application.outbox.sending.results import BatchResults
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
@@ -24,7 +24,7 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
-from tests.support.outbox_builders import a_claim, deliver_all, seconds
+from tests.support.outbox_builders import a_claim, seconds, send_all
 
 
 @attrs.define
@@ -64,7 +64,7 @@ def publisher() -> PipelinedPublisher:
 
 
 @pytest.fixture
-def delivery(publisher: PipelinedPublisher) -> PipelinedDelivery:
+def strategy(publisher: PipelinedPublisher) -> PipelinedStrategy:
     classifier = ResultClassifier(
         health=BrokerHealth(),
         backoff=Backoff(base=seconds(1), cap=seconds(60)),
@@ -72,7 +72,7 @@ def delivery(publisher: PipelinedPublisher) -> PipelinedDelivery:
         metrics=CountingMetrics(),
         path=PublishPath.RELAY,
     )
-    return PipelinedDelivery(publisher=publisher, classifier=classifier, monotonic=lambda: 100.0)
+    return PipelinedStrategy(publisher=publisher, classifier=classifier, monotonic=lambda: 100.0)
 
 
 def never() -> bool:
@@ -99,9 +99,9 @@ def id_of(row: int) -> str:
 
 
 def test_each_call_has_the_next_message_of_each_aggregate(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
-    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
+    outcome = send_all(strategy, two_aggregates(), stopped=never)
 
     assert publisher.waves == [[id_of(1), id_of(4)], [id_of(2), id_of(5)], [id_of(3)]]
     assert rows(outcome) == ([1, 2, 3, 4, 5], [], [], [])
@@ -109,40 +109,40 @@ def test_each_call_has_the_next_message_of_each_aggregate(
 
 
 def test_a_failure_releases_only_the_rest_of_its_aggregate(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
     publisher.answers[id_of(1)] = EventPublishError(id_of(1), "topic", "not now")
 
-    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
+    outcome = send_all(strategy, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([4, 5], [1], [], [2, 3])
 
 
 def test_a_permanently_rejected_message_is_dead_lettered(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
     publisher.answers[id_of(5)] = EventRejectedError(id_of(5), "topic", "too large")
 
-    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
+    outcome = send_all(strategy, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([1, 2, 3, 4], [], [5], [])
 
 
 @pytest.mark.parametrize("answer", [None, "ok", ValueError("a bug"), SystemExit(1)])
 def test_only_a_receipt_confirms_a_message(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher, answer: object
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher, answer: object
 ) -> None:
     publisher.answers[id_of(4)] = answer
 
-    assert rows(deliver_all(delivery, two_aggregates(), stopped=never)) == ([1, 2, 3], [4], [], [5])
+    assert rows(send_all(strategy, two_aggregates(), stopped=never)) == ([1, 2, 3], [4], [], [5])
 
 
 def test_a_wrong_number_of_results_confirms_nothing(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
     publisher.forgets = 1
 
-    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
+    outcome = send_all(strategy, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([], [1, 4], [], [2, 3, 5])
     assert EventUnconfirmedError.__name__ in outcome.failed[0].error
@@ -157,7 +157,7 @@ def test_a_wrong_number_of_results_confirms_nothing(
     ],
 )
 def test_a_call_that_raises_confirms_nothing_and_uses_no_attempt(
-    delivery: PipelinedDelivery,
+    strategy: PipelinedStrategy,
     publisher: PipelinedPublisher,
     error: Exception,
     monkeypatch: pytest.MonkeyPatch,
@@ -167,55 +167,55 @@ def test_a_call_that_raises_confirms_nothing_and_uses_no_attempt(
 
     monkeypatch.setattr(PipelinedPublisher, "publish_many", breaks)
 
-    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
+    outcome = send_all(strategy, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([], [1, 4], [], [2, 3, 5])
     assert not any(failure.counted for failure in outcome.failed)
 
 
 def test_ctrl_c_keeps_confirmed_messages_and_releases_the_rest(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
     publisher.answers[id_of(2)] = KeyboardInterrupt()
 
-    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
+    outcome = send_all(strategy, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([1, 4], [], [], [2, 3, 5])
     assert outcome.interrupt is not None
 
 
 def test_no_further_batch_is_sent_after_a_stop(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
-    outcome = deliver_all(delivery, two_aggregates(), stopped=lambda: len(publisher.waves) == 1)
+    outcome = send_all(strategy, two_aggregates(), stopped=lambda: len(publisher.waves) == 1)
 
     assert rows(outcome) == ([1, 4], [], [], [2, 3, 5])
 
 
 def test_a_message_whose_lease_could_expire_is_released(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
     late = [attrs.evolve(claim, deadline=103.0) for claim in two_aggregates()[:3]]
 
-    outcome = deliver_all(delivery, [*late, *two_aggregates()[3:]], stopped=never)
+    outcome = send_all(strategy, [*late, *two_aggregates()[3:]], stopped=never)
 
     assert publisher.waves == [[id_of(4)], [id_of(5)]]
     assert rows(outcome) == ([4, 5], [], [], [1, 2, 3])
 
 
 def test_expired_row_at_max_attempts_is_dead_lettered(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
     spent = attrs.evolve(a_claim(1, of="a"), taken_over=True, attempts=10)
 
-    outcome = deliver_all(delivery, [spent, *two_aggregates()[1:]], stopped=never)
+    outcome = send_all(strategy, [spent, *two_aggregates()[1:]], stopped=never)
 
     assert publisher.waves == [[id_of(4)], [id_of(5)]]
     assert rows(outcome) == ([4, 5], [], [1], [2, 3])
 
 
 def test_an_error_in_classifying_a_failure_loses_nothing(
-    delivery: PipelinedDelivery,
+    strategy: PipelinedStrategy,
     publisher: PipelinedPublisher,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
@@ -223,10 +223,10 @@ def test_an_error_in_classifying_a_failure_loses_nothing(
     def broken(*_: object, **__: object) -> None:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(type(delivery.classifier), "_log_failure", broken)
+    monkeypatch.setattr(type(strategy.classifier), "_log_failure", broken)
     publisher.answers[id_of(1)] = EventPublishError(id_of(1), "topic", "not now")
 
-    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
+    outcome = send_all(strategy, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([4, 5], [1], [], [2, 3])
     assert [record.levelno for record in caplog.records].count(logging.ERROR) == 1
@@ -243,14 +243,14 @@ def test_the_relay_uses_publish_many_if_available(publisher: PipelinedPublisher)
 
 
 def test_a_clock_that_cannot_be_read_loses_nothing(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
     def breaks() -> float:
         raise OSError("no clock")
 
-    blind = attrs.evolve(delivery, monotonic=breaks)
+    blind = attrs.evolve(strategy, monotonic=breaks)
 
-    assert rows(deliver_all(blind, two_aggregates(), stopped=never)) == (
+    assert rows(send_all(blind, two_aggregates(), stopped=never)) == (
         [],
         [1, 4],
         [],
@@ -260,7 +260,7 @@ def test_a_clock_that_cannot_be_read_loses_nothing(
 
 
 def test_a_message_whose_result_cannot_be_classified_is_postponed(
-    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+    strategy: PipelinedStrategy, publisher: PipelinedPublisher
 ) -> None:
     class UnclassifiableError(EventPublishError):
         @property
@@ -269,23 +269,23 @@ def test_a_message_whose_result_cannot_be_classified_is_postponed(
 
     publisher.answers[id_of(1)] = UnclassifiableError(id_of(1), "topic", "not now")
 
-    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
+    outcome = send_all(strategy, two_aggregates(), stopped=never)
 
     assert [(failure.claimed.id, failure.counted) for failure in outcome.failed] == [(1, False)]
     assert [delivered.claimed.id for delivered in outcome.sent] == [4, 5]
 
 
 def test_a_busy_broker_causes_one_outage_for_a_batch(
-    publisher: PipelinedPublisher, delivery: PipelinedDelivery, caplog: pytest.LogCaptureFixture
+    publisher: PipelinedPublisher, strategy: PipelinedStrategy, caplog: pytest.LogCaptureFixture
 ) -> None:
     claims = [a_claim(row, of=str(row)) for row in range(1, 7)]
     for claim in claims[::2]:
         message_id = claim.message.message_id
         publisher.answers[message_id] = BrokerUnavailableError(message_id, "orders", "busy")
 
-    outcome = delivery.deliver_batch(delivery.batch_of(claims, never))
+    outcome = strategy.send_batch(strategy.batch_of(claims, never))
 
     assert [sent.claimed.id for sent in outcome.sent] == [2, 4, 6]
     assert [failed.counted for failed in outcome.failed] == [False] * 3
-    assert delivery.classifier.health.is_away
+    assert strategy.classifier.health.is_away
     assert caplog.text.count("cannot send") == 1

@@ -7,7 +7,7 @@ from pragmatic_ddd.application.background.threads import start_task
 from pragmatic_ddd.application.outbox import BrokerHealth, EagerOutboxPublisher, OutboxRelay
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.sending.failure_classification import ResultClassifier
-from pragmatic_ddd.application.outbox.sending.ordered import delivery_for
+from pragmatic_ddd.application.outbox.sending.ordered import strategy_for
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     EventPublishError,
@@ -21,9 +21,9 @@ from tests.support.outbox_builders import (
     DEADLINE,
     a_claim,
     a_message,
-    deliver_all,
     push,
     seconds,
+    send_all,
     status,
 )
 from tests.unit.application.outbox.sending.test_ordered_pipelined import (
@@ -75,7 +75,7 @@ def publisher(request):
     return request.param()
 
 
-def deliver(publisher, claimed, *, health=None, stopped=never):
+def send(publisher, claimed, *, health=None, stopped=never):
     classifier = ResultClassifier(
         health=health or BrokerHealth(),
         backoff=Backoff(base=seconds(1), cap=seconds(60)),
@@ -83,8 +83,8 @@ def deliver(publisher, claimed, *, health=None, stopped=never):
         metrics=CountingMetrics(),
         path=PublishPath.RELAY,
     )
-    delivery = delivery_for(publisher, classifier, lambda: 100.0, start_task)
-    return deliver_all(delivery, claimed, stopped=stopped)
+    strategy = strategy_for(publisher, classifier, lambda: 100.0, start_task)
+    return send_all(strategy, claimed, stopped=stopped)
 
 
 def changed(row, **changes):
@@ -94,7 +94,7 @@ def changed(row, **changes):
 
 
 def test_one_call_has_all_messages_and_each_keeps_its_receipt(publisher):
-    outcome = deliver(publisher, two_aggregates())
+    outcome = send(publisher, two_aggregates())
 
     assert publisher.calls == [["m1 m2 m3", "m4 m5"]]
     assert {confirmation.claimed.id: confirmation.receipt for confirmation in outcome.sent} == {
@@ -106,7 +106,7 @@ def test_one_call_has_all_messages_and_each_keeps_its_receipt(publisher):
 def test_unique_aggregates_use_publish_many_if_there_is_one():
     plain, pipelined = Runs(), PipelinedRuns()
     for publisher in (plain, pipelined):
-        deliver(publisher, [a_claim(1, of="a"), a_claim(2, of="b")])
+        send(publisher, [a_claim(1, of="a"), a_claim(2, of="b")])
 
     assert (plain.calls, pipelined.calls) == ([["m1", "m2"]], [("m1", "m2")])
 
@@ -114,7 +114,7 @@ def test_unique_aggregates_use_publish_many_if_there_is_one():
 def test_the_rest_of_a_run_is_passed_again_unless_the_relay_stops(publisher):
     publisher.limit = 1
 
-    outcome = deliver(publisher, two_aggregates(), stopped=lambda: len(publisher.calls) == 2)
+    outcome = send(publisher, two_aggregates(), stopped=lambda: len(publisher.calls) == 2)
 
     assert publisher.calls == [["m1 m2 m3", "m4 m5"], ["m2 m3", "m5"]]
     assert rows(outcome) == ([1, 2, 4, 5], [], [], [3])
@@ -127,28 +127,28 @@ def test_the_rest_of_a_run_is_passed_again_unless_the_relay_stops(publisher):
 def test_a_failure_in_the_middle_releases_only_its_successors(publisher, kind, failed, dead):
     publisher.errors["m2"] = kind("m2", "topic", "no")
 
-    assert rows(deliver(publisher, two_aggregates())) == ([1, 4, 5], failed, dead, [3])
+    assert rows(send(publisher, two_aggregates())) == ([1, 4, 5], failed, dead, [3])
     assert len(publisher.calls) == 1
 
 
 @pytest.mark.parametrize("history", [{"failures": 1}, {"attempts": 1}, {"taken_over": True}])
 @pytest.mark.parametrize(("row", "first"), [(1, "m1"), (3, "m1 m2")])
 def test_a_message_that_failed_before_is_sent_alone(publisher, history, row, first):
-    assert deliver(publisher, changed(row, **history)).is_confirmed
+    assert send(publisher, changed(row, **history)).is_confirmed
     assert publisher.calls[0] == [first, "m4 m5"]
 
 
 def test_an_exhausted_message_is_dead_lettered_after_its_predecessors_are_confirmed(publisher):
     claimed = changed(2, taken_over=True, attempts=10)
 
-    assert rows(deliver(publisher, claimed)) == ([1, 4, 5], [], [2], [3])
+    assert rows(send(publisher, claimed)) == ([1, 4, 5], [], [2], [3])
     assert publisher.calls == [["m1", "m4 m5"]]
     publisher.errors["m1"] = EventPublishError("m1", "topic", "no")
-    assert rows(deliver(publisher, claimed)) == ([4, 5], [1], [], [2, 3])
+    assert rows(send(publisher, claimed)) == ([4, 5], [1], [], [2, 3])
 
 
 def test_a_run_ends_before_a_message_whose_lease_could_expire(publisher):
-    assert rows(deliver(publisher, changed(2, deadline=103.0))) == ([1, 4, 5], [], [], [2, 3])
+    assert rows(send(publisher, changed(2, deadline=103.0))) == ([1, 4, 5], [], [], [2, 3])
     assert publisher.calls == [["m1", "m4 m5"]]
 
 
@@ -156,7 +156,7 @@ def test_a_probe_is_a_single_message():
     publisher, health = Runs(), BrokerHealth()
     health.failed("m0", BrokerUnavailableError("m0", "topic", "down"))
 
-    deliver(publisher, two_aggregates()[:3], health=health)
+    send(publisher, two_aggregates()[:3], health=health)
 
     assert publisher.calls == [["m1"], ["m2 m3"]]
 
@@ -183,7 +183,7 @@ def test_a_call_that_fails_as_a_whole_confirms_nothing_and_uses_no_attempt(publi
 
     publisher.publish_runs = publish_runs
 
-    outcome = deliver(publisher, two_aggregates())
+    outcome = send(publisher, two_aggregates())
 
     assert rows(outcome) == ([], [1, 4], [], [2, 3, 5])
     assert not any(failure.counted for failure in outcome.failed)
@@ -192,13 +192,13 @@ def test_a_call_that_fails_as_a_whole_confirms_nothing_and_uses_no_attempt(publi
 def test_a_receipt_after_a_failure_confirms_nothing(publisher):
     publisher.publish_runs = lambda _: [[Receipt("1"), None, Receipt("3")], [Receipt("4")] * 2]
 
-    assert rows(deliver(publisher, two_aggregates())) == ([1, 4, 5], [2], [], [3])
+    assert rows(send(publisher, two_aggregates())) == ([1, 4, 5], [2], [], [3])
 
 
 def test_ctrl_c_keeps_the_confirmed_prefixes(publisher):
     publisher.limit, publisher.errors["m2"] = 1, KeyboardInterrupt()
 
-    outcome = deliver(publisher, two_aggregates())
+    outcome = send(publisher, two_aggregates())
 
     assert rows(outcome) == ([1, 4], [], [], [2, 3, 5])
     assert outcome.interrupt is not None
@@ -283,5 +283,5 @@ class Undecided(Runs):
 def test_runs_never_bypass_an_override(kind):
     publisher = kind()
 
-    assert deliver(publisher, two_aggregates()).is_confirmed
+    assert send(publisher, two_aggregates()).is_confirmed
     assert not any(isinstance(call, list) for call in publisher.calls)

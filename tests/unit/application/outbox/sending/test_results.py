@@ -1,4 +1,4 @@
-"""BatchResults: writing results in bulk, and counting those rejected by fencing."""
+"""BatchResults: writing results together, and counting those rejected by fencing."""
 
 import logging
 

@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 
-from pragmatic_ddd.application.message_context import current_delivery
+from pragmatic_ddd.application.message_context import current_attempt
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.sending.send_context import SendContext, current_send
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage
@@ -24,7 +24,7 @@ PAID = OutboxMessage(
 
 
 class Internals:
-    def claim_lone(self, _stored, **_options):
+    def claim_single(self, _stored, **_options):
         return None
 
     def latest_topics(self, broker):
@@ -101,7 +101,7 @@ def test_a_subscriber_in_the_process_sees_a_retry_as_its_second_attempt():
     store.store([PAID])
     publisher = ScriptedPublisher()
     publisher.next(fails())
-    observed = observe_next_send(publisher, lambda: current_delivery.get().attempt)
+    observed = observe_next_send(publisher, lambda: current_attempt.get().attempt)
     relay = OutboxRelay(store=store, publisher=publisher, config=CONFIG)
 
     relay.run_once()

@@ -281,29 +281,29 @@ def test_the_eager_publisher_replaces_a_blocked_worker(store, gate, caplog):
     assert caplog.text.count("outbox eager: message a.2") == 1
 
 
-def test_a_second_ctrl_c_ends_the_stand_in_without_waiting_for_its_sends(store, gate, monkeypatch):
+def test_a_second_ctrl_c_ends_the_backup_without_waiting_for_its_sends(store, gate, monkeypatch):
     store.store(messages("a.1", "b.1"))
     relay = relay_over(store, blocking(gate, "b.1"))
-    stand_ins = []
+    backups = []
     join = Task.join
 
-    def confirm_after_the_stand_in_has_sent(_, confirm):
+    def confirm_after_the_backup_has_sent(_, confirm):
         eventually(lambda: len(relay.publisher.tried) == 2)
         return confirm()
 
     def interrupt_twice(task):
-        if task.name == "outbox-relay-stand-in" and len(stand_ins) < 2:
-            stand_ins.append(task)
+        if task.name == "outbox-relay-backup" and len(backups) < 2:
+            backups.append(task)
             raise KeyboardInterrupt
         join(task)
 
-    relay.publisher.on("a.1", confirm_after_the_stand_in_has_sent)
+    relay.publisher.on("a.1", confirm_after_the_backup_has_sent)
     monkeypatch.setattr(Task, "join", interrupt_twice)
 
     with pytest.raises(KeyboardInterrupt):
         relay.run()
 
-    assert not stand_ins[0].is_alive()
+    assert not backups[0].is_alive()
     assert [status(store, name) for name in ("a.1", "b.1")] == ["SENT", "PROCESSING"]
 
 
@@ -333,7 +333,7 @@ def test_nothing_is_claimed_while_a_possible_poison_message_is_sent(gate, monkey
     store.claim_pending(batch_size=1, lease=seconds(1))  # by a relay that then crashes
     clock.advance(seconds(2))
     ticks = []
-    monkeypatch.setattr(slow_sends.StandIn, "_report_overdue", lambda _: ticks.append(None))
+    monkeypatch.setattr(slow_sends.BackupRelay, "_report_overdue", lambda _: ticks.append(None))
 
     with relay_over(store, blocking(gate, "a.1", side_by_side=2), seconds(3600)) as relay:
         eventually(lambda: ticks)

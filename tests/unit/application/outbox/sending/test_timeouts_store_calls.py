@@ -72,7 +72,7 @@ def test_a_method_that_timed_out_gets_twice_the_time_until_it_is_fast_again(cloc
 
 def test_the_internals_of_a_store_have_its_timeout():
     class Internals:
-        def claim_lone(self):
+        def claim_single(self):
             return current_store_call.get().timeout
 
-    assert limited(Store(internals=Internals())).internals.claim_lone() == TIMEOUT
+    assert limited(Store(internals=Internals())).internals.claim_single() == TIMEOUT

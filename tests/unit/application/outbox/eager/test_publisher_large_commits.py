@@ -1,4 +1,4 @@
-"""A bulk that stays with the eager publisher takes turns with other commits."""
+"""A large commit that stays with the eager publisher takes turns with other commits."""
 
 import datetime as dt
 import threading
@@ -32,7 +32,7 @@ def commit(eager, *order_ids):
     eager.announce(eager.store.store(messages, reservation=reservation), reservation)
 
 
-def test_a_small_commit_does_not_wait_for_the_end_of_an_earlier_bulk():
+def test_a_small_commit_does_not_wait_for_the_end_of_an_earlier_large_one():
     is_queued = threading.Event()
     publisher = ScriptedPublisher()
     publisher.next(waits_for(is_queued))
@@ -43,9 +43,9 @@ def test_a_small_commit_does_not_wait_for_the_end_of_an_earlier_bulk():
         # No send may become overdue, because that would start a second worker.
         config=OutboxRelayConfig(grace=HOUR, send_timeout=HOUR),
         pool=EagerPoolConfig(workers=1),
-        _collaborators=EagerCollaborators(bulk_size=4),
+        _collaborators=EagerCollaborators(large_commit_size=4),
     ) as eager:
-        commit(eager, "bulk-1", "bulk-2", "bulk-3", "bulk-4")
+        commit(eager, "large-1", "large-2", "large-3", "large-4")
         commit(eager, "small")
         is_queued.set()
         assert eager.wait_until_idle(dt.timedelta(seconds=30))
