@@ -19,7 +19,7 @@ def forbidden_character_note(text: object) -> str:
     return "" if found is None else f" with the non-printable character U+{ord(found[0]):04X}"
 
 
-def log_safe(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Escape the forbidden characters, which could forge a line of a log, a terminal or a page.
 
     A valid id stays as it is, so that an operator can copy it.

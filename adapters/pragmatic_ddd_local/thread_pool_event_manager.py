@@ -24,7 +24,7 @@ from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.inputs.arguments import check_type, implements, of_type
 from pragmatic_ddd.application.logs.log_lines import error_text
 from pragmatic_ddd.application.logs.permanent_failures import failure_level, is_permanent_failure
-from pragmatic_ddd.application.message_context import DeliveryState, current_delivery, event_fields
+from pragmatic_ddd.application.message_context import AttemptState, current_attempt, event_fields
 from pragmatic_ddd.application.metrics import NoMetrics, record_metric
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.domain import DomainEvent
@@ -41,7 +41,7 @@ from pragmatic_ddd.ports import (
     Subscriber,
 )
 from pragmatic_ddd_local.confirmation import TOPIC, confirm, receipt_for
-from pragmatic_ddd_local.worker_pool import DelayScheduler, Job, WorkerPool
+from pragmatic_ddd_local.worker_pool import DelayScheduler, PooledCall, WorkerPool
 
 _logger = logging.getLogger(__name__)
 
@@ -111,19 +111,19 @@ class _PooledCalls:
     scheduler: DelayScheduler
     config: LocalEventManagerConfig
 
-    def schedule_ready(self, course: Course, event: DomainEvent) -> int:
+    def schedule_ready(self, progress: Course, event: DomainEvent) -> int:
         """Schedule the subscribers whose dependencies are met, and return their number."""
-        ready = course.ready()
+        ready = progress.ready()
         for subscriber in ready:
             if subscriber.delivery is Delivery.DELAYED:
-                self.postpone(course, subscriber, event)
+                self.postpone(progress, subscriber, event)
             else:
-                self.pool.submit(self._job(course, subscriber, event))
+                self.pool.submit(self._new_call(progress, subscriber, event))
         return len(ready)
 
-    def postpone(self, course: Course, subscriber: Subscriber, event: DomainEvent) -> None:
+    def postpone(self, progress: Course, subscriber: Subscriber, event: DomainEvent) -> None:
         """Schedule a subscriber to run after the configured delay, or at shutdown."""
-        job = self._job(course, subscriber, event)
+        call = self._new_call(progress, subscriber, event)
         due = self.scheduler.monotonic() + self.config.delay.total_seconds()
 
         def run() -> None:
@@ -136,32 +136,37 @@ class _PooledCalls:
                     seconds_left,
                     extra=event_fields(event, subscriber.code),
                 )
-            job.run()
+            call.run()
 
-        self.scheduler.postpone(Job(job.description, run), self.config.delay)
+        self.scheduler.postpone(PooledCall(call.description, run), self.config.delay)
 
     def call(self, subscriber: Subscriber, event: DomainEvent) -> SubscriberOutcome:
         """Call a subscriber in a copy of this thread's context. Only a signal raises an error."""
         return contextvars.copy_context().run(self.dispatcher.run_in_worker, subscriber, event)
 
-    def _job(
+    def _new_call(
         self,
-        course: Course,
+        progress: Course,
         subscriber: Subscriber,
         event: DomainEvent,
         *,
         repeats: int = 0,
         outages: int = 0,
-    ) -> Job:
-        return Job(
+    ) -> PooledCall:
+        return PooledCall(
             f"{subscriber.code} of {event.event_type} {event.event_id}",
-            lambda: self._attempt(course, subscriber, event, repeats, outages),
+            lambda: self._attempt(progress, subscriber, event, repeats, outages),
         )
 
     def _attempt(
-        self, course: Course, subscriber: Subscriber, event: DomainEvent, repeats: int, outages: int
+        self,
+        progress: Course,
+        subscriber: Subscriber,
+        event: DomainEvent,
+        repeats: int,
+        outages: int,
     ) -> None:
-        current_delivery.set(DeliveryState(attempt=repeats + 1))
+        current_attempt.set(AttemptState(attempt=repeats + 1))
         outcome = self.call(subscriber, event)
         if (error := outcome.error) is not None:
             # The shutdown skips every backoff, so it cannot wait for the end of an outage.
@@ -177,17 +182,19 @@ class _PooledCalls:
                 if not outages or is_permanent_failure(error):
                     what = "waits for the inbox's database, and uses no retries"
                     _log_retry(outcome, event, what, failure_level(error))
-                again = self._job(course, subscriber, event, repeats=repeats, outages=outages + 1)
+                again = self._new_call(
+                    progress, subscriber, event, repeats=repeats, outages=outages + 1
+                )
                 self.scheduler.postpone(again, _OUTAGE_BACKOFF.delay(outages + 1))
                 return
             if not is_last:
                 _log_retry(outcome, event, f"failed, retrying in {self.config.retry_delay}")
-                again = self._job(course, subscriber, event, repeats=repeats + 1)
+                again = self._new_call(progress, subscriber, event, repeats=repeats + 1)
                 self.scheduler.postpone(again, self.config.retry_delay)
                 return
             self._report(outcome, event)
-        course.record(outcome)
-        self.schedule_ready(course, event)
+        progress.record(outcome)
+        self.schedule_ready(progress, event)
 
     def _report(self, failed: SubscriberOutcome, event: DomainEvent) -> None:
         code = failed.subscriber.code
@@ -291,10 +298,10 @@ class ThreadPoolEventManager(EventManagerBase):
     ) -> Receipt:
         self._check_running(event.event_id)
         event = snapshot_of(event)
-        course = self._dispatcher.begin(event, subscriber=subscriber, only_this=only_this)
+        progress = self._dispatcher.begin(event, subscriber=subscriber, only_this=only_this)
         record_metric(self.metrics.published, event.event_type, PublishPath.DIRECT)
         return Receipt(
-            f"{TOPIC}: handed to {self._calls.schedule_ready(course, event)} subscribers"
+            f"{TOPIC}: handed to {self._calls.schedule_ready(progress, event)} subscribers"
         )
 
     def publish_all(self, events: Sequence[DomainEvent]) -> list[Receipt]:
@@ -308,8 +315,8 @@ class ThreadPoolEventManager(EventManagerBase):
             ),
             message,
         )
-        course = self._dispatcher.begin(event)
-        roots = course.ready()
+        progress = self._dispatcher.begin(event)
+        roots = progress.ready()
         outcomes = [
             self._calls.call(root, event) for root in roots if root.delivery is Delivery.IMMEDIATE
         ]
@@ -319,11 +326,11 @@ class ThreadPoolEventManager(EventManagerBase):
             )
         confirm(message.message_id, outcomes)
         for outcome in outcomes:
-            course.record(outcome)
+            progress.record(outcome)
         for root in roots:
             if root.delivery is Delivery.DELAYED:
-                self._calls.postpone(course, root, event)
-        self._calls.schedule_ready(course, event)
+                self._calls.postpone(progress, root, event)
+        self._calls.schedule_ready(progress, event)
         return receipt_for(outcomes)
 
     def start(self) -> None:
@@ -347,7 +354,7 @@ class ThreadPoolEventManager(EventManagerBase):
             _logger.error(
                 "event manager shut down with %d calls not finished: %s",
                 len(left),
-                "; ".join(sorted(job.description for job in left)),
+                "; ".join(sorted(call.description for call in left)),
             )
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:

@@ -1,4 +1,4 @@
-"""A bounded worker pool that tracks unfinished jobs, and a scheduler for delayed jobs."""
+"""A bounded worker pool that tracks unfinished calls, and a scheduler for delayed calls."""
 
 import datetime as dt
 import heapq
@@ -15,11 +15,11 @@ _logger = logging.getLogger(__name__)
 
 
 @attrs.frozen(eq=False)
-class Job:
+class PooledCall:
     """A call to run on the pool.
 
     Attributes:
-        description: Identifies the job in log messages.
+        description: Identifies the call in log messages.
         run: The function to call.
     """
 
@@ -29,19 +29,19 @@ class Job:
 
 @attrs.define(eq=False)
 class WorkerPool:
-    """A pool of worker threads. If it is full or closed, the submitting thread runs the job.
+    """A pool of worker threads. If it is full or closed, the submitting thread runs the call.
 
     Attributes:
         name: The prefix of the thread names.
         workers: The number of threads.
-        queue_size: The maximum number of waiting jobs.
+        queue_size: The maximum number of waiting calls.
     """
 
     name: str
     workers: int
     queue_size: int
-    _queue: deque[Job] = attrs.field(factory=deque, init=False)
-    _unfinished: set[Job] = attrs.field(factory=set, init=False)
+    _queue: deque[PooledCall] = attrs.field(factory=deque, init=False)
+    _unfinished: set[PooledCall] = attrs.field(factory=set, init=False)
     _is_closed: bool = attrs.field(default=False, init=False)
     _threads: list[threading.Thread] = attrs.field(factory=list, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
@@ -60,39 +60,39 @@ class WorkerPool:
             thread.start()
             self._threads.append(thread)
 
-    def expect(self, job: Job) -> None:
-        """Track a job that will be submitted later, so that the pool does not appear idle."""
+    def expect(self, call: PooledCall) -> None:
+        """Track a call that will be submitted later, so that the pool does not appear idle."""
         with self._lock:
-            self._unfinished.add(job)
+            self._unfinished.add(call)
 
-    def submit(self, job: Job) -> None:
-        """Queue a job, or run it in this thread if the pool is full or closed."""
+    def submit(self, call: PooledCall) -> None:
+        """Queue a call, or run it in this thread if the pool is full or closed."""
         with self._lock:
-            self._unfinished.add(job)
+            self._unfinished.add(call)
             has_capacity = not self._is_closed and len(self._queue) < self.queue_size
             if has_capacity:
-                self._enqueue(job)
+                self._enqueue(call)
         if not has_capacity:
-            self._do(job)
+            self._do(call)
 
-    def hand_over(self, job: Job) -> None:
-        """Queue a job, waiting for capacity. The job never runs in this thread."""
+    def hand_over(self, call: PooledCall) -> None:
+        """Queue a call, waiting for capacity. The call never runs in this thread."""
         with self._lock:
-            self._unfinished.add(job)
+            self._unfinished.add(call)
             while not self._is_closed and len(self._queue) >= self.queue_size:
                 self._advanced.wait()
             if not self._is_closed:
-                self._enqueue(job)
+                self._enqueue(call)
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
-        """Wait until every job has finished. Return false on timeout."""
+        """Wait until every call has finished. Return false on timeout."""
         with self._lock:
             return self._advanced.wait_for(
                 lambda: not self._unfinished, max(0.0, timeout.total_seconds())
             )
 
-    def close(self) -> list[Job]:
-        """Stop starting queued jobs and return the unfinished ones."""
+    def close(self) -> list[PooledCall]:
+        """Stop starting queued calls and return the unfinished ones."""
         with self._lock:
             self._is_closed = True
             self._queue.clear()
@@ -107,18 +107,18 @@ class WorkerPool:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline - time.monotonic()))
 
-    def _enqueue(self, job: Job) -> None:
-        self._queue.append(job)
+    def _enqueue(self, call: PooledCall) -> None:
+        self._queue.append(call)
         self._queued.notify()
 
     def _work(self) -> None:
-        while (job := self._next()) is not None:
+        while (call := self._next()) is not None:
             try:
-                self._do(job)
+                self._do(call)
             except BaseException:  # the thread's outermost frame
-                _logger.exception("%s aborted and will not be retried", job.description)
+                _logger.exception("%s aborted and will not be retried", call.description)
 
-    def _next(self) -> Job | None:
+    def _next(self) -> PooledCall | None:
         with self._lock:
             while not self._queue and not self._is_closed:
                 self._queued.wait()
@@ -127,29 +127,29 @@ class WorkerPool:
             self._advanced.notify_all()
             return self._queue.popleft()
 
-    def _do(self, job: Job) -> None:
+    def _do(self, call: PooledCall) -> None:
         try:
-            job.run()
+            call.run()
         finally:
             with self._lock:
-                self._unfinished.discard(job)
+                self._unfinished.discard(call)
                 self._advanced.notify_all()
 
 
 @attrs.define(eq=False)
 class DelayScheduler:
-    """Submits jobs to a pool after a delay. It never runs them, so a slow job cannot block it.
+    """Submits calls to a pool after a delay. It never runs them, so a slow call cannot block it.
 
     Attributes:
         name: The thread name.
-        pool: The pool that runs the jobs.
+        pool: The pool that runs the calls.
         monotonic: A monotonic clock, in seconds.
     """
 
     name: str
     pool: WorkerPool
     monotonic: Callable[[], float] = time.monotonic
-    _heap: list[tuple[float, int, Job]] = attrs.field(factory=list, init=False)
+    _heap: list[tuple[float, int, PooledCall]] = attrs.field(factory=list, init=False)
     _numbers: "itertools.count[int]" = attrs.field(factory=itertools.count, init=False)
     _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False)
     _skips_delays: bool = attrs.field(default=False, init=False)
@@ -162,16 +162,16 @@ class DelayScheduler:
         thread.start()
         self._thread = thread
 
-    def postpone(self, job: Job, delay: dt.timedelta) -> None:
-        """Submit a job after a delay, or immediately during shutdown."""
-        self.pool.expect(job)
+    def postpone(self, call: PooledCall, delay: dt.timedelta) -> None:
+        """Submit a call after a delay, or immediately during shutdown."""
+        self.pool.expect(call)
         with self._changed:
             if not self._skips_delays:
                 due = self.monotonic() + delay.total_seconds()
-                heapq.heappush(self._heap, (due, next(self._numbers), job))
+                heapq.heappush(self._heap, (due, next(self._numbers), call))
                 self._changed.notify()
                 return
-        self.pool.submit(job)
+        self.pool.submit(call)
 
     @property
     def skips_delays(self) -> bool:
@@ -179,13 +179,13 @@ class DelayScheduler:
         return self._skips_delays
 
     def skip_delays(self) -> None:
-        """Submit all waiting and future jobs without delay."""
+        """Submit all waiting and future calls without delay."""
         with self._changed:
             self._skips_delays = True
             self._changed.notify()
 
     def close(self) -> None:
-        """Stop the thread without submitting the remaining jobs."""
+        """Stop the thread without submitting the remaining calls."""
         with self._changed:
             self._skips_delays = self._is_closed = True
             self._changed.notify()
@@ -196,10 +196,10 @@ class DelayScheduler:
             self._thread.join(timeout.total_seconds())
 
     def _run(self) -> None:
-        while (job := self._next()) is not None:
-            self.pool.hand_over(job)
+        while (call := self._next()) is not None:
+            self.pool.hand_over(call)
 
-    def _next(self) -> Job | None:
+    def _next(self) -> PooledCall | None:
         with self._changed:
             while not self._is_closed:
                 wait = self._heap[0][0] - self.monotonic() if self._heap else None

@@ -204,8 +204,8 @@ class ReceivedMessage:
         return self.attributes.get(SUBJECT, "")
 
     def __str__(self) -> str:
-        name = self.attributes.get(ID) or self.message_id or "without an id"
-        return f"message {escape_controls(name)} from queue {self.queue} (delivery tag {self.delivery_tag})"
+        name = escape_controls(self.attributes.get(ID) or self.message_id or "without an id")
+        return f"message {name} from queue {self.queue} (delivery tag {self.delivery_tag})"
 
 
 def received(message: Any, *, queue: str, session: int) -> ReceivedMessage:  # noqa: ANN401

@@ -74,7 +74,8 @@ class ReceivedMessage:
     @property
     def where(self) -> str:
         """Identifies the message across redeliveries, and describes it in logs and errors."""
-        return f"message {escape_controls(self.message_id)} of {self.queue}, offset {self.queue_offset}"
+        message_id = escape_controls(self.message_id)
+        return f"message {message_id} of {self.queue}, offset {self.queue_offset}"
 
 
 def inbound(

@@ -28,7 +28,7 @@ _INHERITED_KEY = "inherited headers"  # the space prevents a collision with a fi
 _GIVEN_KEY = "given headers"
 
 
-class DeliveryState(NamedTuple):
+class AttemptState(NamedTuple):
     """The values of a ``MessageContext`` that are not part of the message."""
 
     topic: str = ""
@@ -36,10 +36,10 @@ class DeliveryState(NamedTuple):
     was_interrupted: bool = False
 
 
-_NO_DELIVERY = DeliveryState()
+_FIRST_ATTEMPT = AttemptState()
 
-current_delivery: ContextVar[DeliveryState] = ContextVar("delivery", default=_NO_DELIVERY)
-"""The state of the delivery. The code that delivers a message sets it."""
+current_attempt: ContextVar[AttemptState] = ContextVar("attempt", default=_FIRST_ATTEMPT)
+"""The state of the current attempt. The code that calls a handler sets it."""
 
 current_cause: ContextVar[tuple[DomainEvent, Sequence[str]] | None] = ContextVar(
     "cause", default=None
@@ -88,14 +88,14 @@ class MessageContext:
     @classmethod
     def of(cls, event: DomainEvent, subscriber: str) -> Self:
         """Return the context of an event that is being delivered."""
-        delivery = current_delivery.get()
+        state = current_attempt.get()
         return cls(
             event=event,
             subscriber=subscriber,
             headers=MappingProxyType(_headers_of(event)),
-            topic=delivery.topic or None,
-            attempt=delivery.attempt,
-            was_interrupted=delivery.was_interrupted,
+            topic=state.topic or None,
+            attempt=state.attempt,
+            was_interrupted=state.was_interrupted,
         )
 
     @property
@@ -186,7 +186,7 @@ def caused_by(cause: DomainEvent, aggregate: AggregateRoot) -> Iterator[None]:
 
 def event_fields(event: DomainEvent, subscriber: str | None = None) -> Fields:
     """Return the ``extra`` of a log record about an event, with the attempt of a subscriber."""
-    attempt = None if subscriber is None else current_delivery.get().attempt
+    attempt = None if subscriber is None else current_attempt.get().attempt
     if (message := origin_of(event)) is not None:
         return message_fields(message, subscriber, attempt)
     return log_fields(event.event_id, event.event_type, subscriber=subscriber, attempt=attempt)

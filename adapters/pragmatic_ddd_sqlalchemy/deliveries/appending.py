@@ -13,7 +13,7 @@ from typing import cast
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
@@ -179,7 +179,7 @@ class Appender:
                     _logger.warning(
                         "event %s has been sent again, and is withheld from subscriber %r, which "
                         "already has later events of its aggregate",
-                        log_safe(message.message_id),
+                        escape_controls(message.message_id),
                         subscriber,
                         extra=message_fields(message, subscriber),
                     )

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.logs.log_fields import delivery_fields
 from pragmatic_ddd.ports.deliveries import (
     ClaimedDelivery,
@@ -90,7 +90,7 @@ class EarlyCommits:
         error = describe_early_commit(result.error)
         _logger.error(
             "event %s is a dead letter of subscriber %r, and is not retried: %s",
-            log_safe(message.message_id),
+            escape_controls(message.message_id),
             claim.subscriber,
             error,
             extra=delivery_fields(mark.delivery, claim.subscriber),
@@ -118,7 +118,7 @@ def report_lost_claim(claim: ClaimedQueue) -> None:
         _logger.error(
             "event %s stays DONE although subscriber %r has failed, because its claim was lost "
             "after the early commit: check the handler's writes",
-            log_safe(mark.delivery.message.message_id),
+            escape_controls(mark.delivery.message.message_id),
             claim.subscriber,
             extra=delivery_fields(mark.delivery, claim.subscriber),
         )

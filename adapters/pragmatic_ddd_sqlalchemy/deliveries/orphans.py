@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.logs.log_fields import log_fields
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.backends.selection import force_index
@@ -299,9 +299,9 @@ def _report(orphan: Orphan, *, is_overtaken: bool) -> None:
     _logger.log(
         logging.WARNING if is_overtaken else logging.INFO,
         "event %s (%s of %s %r) had lost its queue, and is requeued for subscriber %r.%s",
-        log_safe(orphan["message_id"]),
+        escape_controls(orphan["message_id"]),
         orphan["event_type"],
-        log_safe(orphan["aggregate_type"]),
+        escape_controls(orphan["aggregate_type"]),
         orphan["aggregate_id"],
         orphan["subscriber"],
         overtaken if is_overtaken else "",

@@ -18,7 +18,7 @@ from typing import TypedDict
 
 import sqlalchemy as sa
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.errors import ClaimLostError
 from pragmatic_ddd.ports.deliveries import (
     ClaimedDelivery,
@@ -238,8 +238,8 @@ class QueueRows:
             parameters["batch"] = as_json([identity_of(delivery) for delivery in deliveries])
         if statement.on(connection).execute(connection, parameters).rowcount != len(deliveries):
             raise ClaimLostError(
-                f"the delivery of event {log_safe(first.message.message_id)} was taken over or "
-                "removed, or the handler's session uses another durable_delivery table"
+                f"the delivery of event {escape_controls(first.message.message_id)} was taken "
+                "over or removed, or the handler's session uses another durable_delivery table"
             )
 
     def complete_each(

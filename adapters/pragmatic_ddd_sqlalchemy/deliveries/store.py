@@ -10,7 +10,7 @@ from typing import TypeVar
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.logs.log_fields import delivery_fields
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
@@ -474,7 +474,7 @@ class SqlAlchemyDeliveryStore:
                 _logger.warning(
                     "event %s: subscriber %r failed during a database outage, so it is retried "
                     "without using that attempt",
-                    log_safe(queue.deliveries[queue.finished].message.message_id),
+                    escape_controls(queue.deliveries[queue.finished].message.message_id),
                     queue.subscriber,
                     extra=delivery_fields(queue.deliveries[queue.finished], queue.subscriber),
                 )

@@ -15,7 +15,7 @@ import logging
 import re
 from collections.abc import Sequence
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.logs.log_fields import message_fields
 from pragmatic_ddd.ports.message_headers import OCCURRED_AT
 from pragmatic_ddd_sqlalchemy.durable.new_rows import NewDelivery, NewRows
@@ -78,9 +78,9 @@ def warn_of_late_events(rows: NewRows, queues: Sequence[ReservedQueue]) -> None:
             "event %s (%s of %s %r, version %s) has reached subscriber %r after a later version. "
             "It is still handled, so check that it does not overwrite newer data. If you have "
             "restored a consumer's database, rewind its group instead of resending events",
-            log_safe(delivery["message_id"]),
+            escape_controls(delivery["message_id"]),
             delivery["event_type"],
-            log_safe(delivery["aggregate_type"]),
+            escape_controls(delivery["aggregate_type"]),
             delivery["aggregate_id"],
             delivery["aggregate_version"],
             delivery["subscriber"],

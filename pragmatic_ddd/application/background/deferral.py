@@ -31,7 +31,7 @@ def is_deferrable() -> bool:
 
 @attrs.define(eq=False)
 class Deferral:
-    """Runs the work of one periodic job, and retries it quietly while the database is in use."""
+    """Runs the work of one periodic task, and retries it quietly while the database is in use."""
 
     monotonic: Callable[[], float] = time.monotonic
     _deferred_since: float | None = attrs.field(default=None, init=False)
@@ -58,6 +58,6 @@ class Deferral:
 
 
 def deferrable(work: Callable[[], dt.timedelta]) -> Callable[[], dt.timedelta]:
-    """Wrap the work of a periodic job in a ``Deferral``."""
+    """Wrap the work of a periodic task in a ``Deferral``."""
     deferral = Deferral()
     return lambda: deferral.run(work)

@@ -1,4 +1,4 @@
-"""Periodic background jobs. A job that fails is retried, and affects no other job."""
+"""Periodic background tasks. A task that fails is retried, and affects no other task."""
 
 import datetime as dt
 import math
@@ -20,7 +20,7 @@ _REMINDER_SECONDS = 60.0
 
 
 @attrs.define(eq=False)
-class Job:
+class PeriodicTask:
     """Work that decides when it runs again. Only one thread may run it.
 
     Attributes:
@@ -40,7 +40,7 @@ class Job:
     errors: int = attrs.field(default=0, init=False)
 
     def run_if_due(self, work: Callable[[], dt.timedelta] | None = None) -> None:
-        """Run the job, or other work in its place, if it is due."""
+        """Run the task, or other work in its place, if it is due."""
         if self.monotonic() < self.due_at:
             return
         try:
@@ -63,20 +63,20 @@ class Job:
 
 @attrs.define(eq=False)
 class PeriodicRunner:
-    """Runs jobs in one thread, the most overdue first. It is started once.
+    """Runs tasks in one thread, the most overdue first. It is started once.
 
-    Jobs that must not delay each other, such as a purge and a lease, need separate runners.
+    Tasks that must not delay each other, such as a purge and a lease, need separate runners.
 
     Attributes:
         name: The thread's name.
-        jobs: The jobs.
-        on_stop: Called in the thread after the last job.
+        tasks: The tasks.
+        on_stop: Called in the thread after the last task.
     """
 
     name: str
-    jobs: Sequence[Job]
+    tasks: Sequence[PeriodicTask]
     on_stop: Callable[[], object] | None = attrs.field(default=None, kw_only=True)
-    _woken: set[Job] = attrs.field(factory=set, init=False)
+    _woken: set[PeriodicTask] = attrs.field(factory=set, init=False)
     _is_stopping: bool = attrs.field(default=False, init=False)
     _wake_up: WakeUp = attrs.field(factory=WakeUp, init=False)
     _thread: JoinableThread | None = attrs.field(default=None, init=False)
@@ -87,19 +87,19 @@ class PeriodicRunner:
         return self._thread is not None and self._thread.is_alive()
 
     def start(self) -> None:
-        """Start the thread. The first due job runs even if a shutdown follows at once."""
-        for job in self.jobs:
-            job.schedule(job.first_delay)
+        """Start the thread. The first due task runs even if a shutdown follows at once."""
+        for task in self.tasks:
+            task.schedule(task.first_delay)
         self._thread = JoinableThread(self.name, self._run)
         self._thread.start()
 
-    def wake(self, job: Job) -> None:
-        """Make a job due now, or again if it is running. Never blocks."""
-        self._woken.add(job)
+    def wake(self, task: PeriodicTask) -> None:
+        """Make a task due now, or again if it is running. Never blocks."""
+        self._woken.add(task)
         self._wake_up.notify()
 
     def shutdown(self, timeout: dt.timedelta) -> None:
-        """Stop after the current job, and wait up to ``timeout`` for that. Idempotent."""
+        """Stop after the current task, and wait up to ``timeout`` for that. Idempotent."""
         self._is_stopping = True
         self._wake_up.notify()
         if self._thread is not None:
@@ -107,22 +107,22 @@ class PeriodicRunner:
 
     def _run(self) -> None:
         while True:
-            job = self._next_job()
+            task = self._next_task()
             try:
-                job.run_if_due()
+                task.run_if_due()
             except BaseException as error:  # noqa: BLE001  # user code may raise SystemExit
-                job.fail(error)
-            self._wake_up.sleep(self._next_job().due_at - time.monotonic())
+                task.fail(error)
+            self._wake_up.sleep(self._next_task().due_at - time.monotonic())
             if self._is_stopping:
                 break
         if self.on_stop is not None:
             self.on_stop()
 
-    def _next_job(self) -> Job:
+    def _next_task(self) -> PeriodicTask:
         while self._woken:
             woken = self._woken.pop()
             woken.due_at = min(woken.due_at, time.monotonic())
-        return min(self.jobs, key=lambda job: job.due_at)
+        return min(self.tasks, key=lambda task: task.due_at)
 
 
 @attrs.frozen

@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner, Reminder
+from pragmatic_ddd.application.background.periodic import PeriodicRunner, PeriodicTask, Reminder
 from pragmatic_ddd.application.events.consumption import is_outage
 from pragmatic_ddd.application.events.dispatch import current_call
 from pragmatic_ddd.application.events.retries import Redeliveries, error_line
@@ -52,8 +52,8 @@ class ConsumerMonitor:
     _runner: PeriodicRunner = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        job = Job(self._check, self._report_error, first_delay=self._interval)
-        self._runner = PeriodicRunner(f"monitor of consumer group {self.group}", [job])
+        task = PeriodicTask(self._check, self._report_error, first_delay=self._interval)
+        self._runner = PeriodicRunner(f"monitor of consumer group {self.group}", [task])
 
     def start(self) -> None:
         """Start the thread that logs slow handlers and records metrics."""

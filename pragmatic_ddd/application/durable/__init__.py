@@ -4,7 +4,7 @@
 
     broker or outbox ──▶ intake ──▶ IDeliveryStore ◀──▶ scheduler ──▶ buffer ──▶ processing
 
-    processing ──▶ handler_caller ──▶ CallResult ──▶ Outcome ──▶ the claimed queues
+    processing ──▶ handler_caller ──▶ CallResult ──▶ StepOutcome ──▶ the claimed queues
 """
 
 from pragmatic_ddd import _lazy_exports

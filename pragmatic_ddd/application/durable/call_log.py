@@ -26,7 +26,7 @@ import sys
 from collections.abc import Sequence
 from types import FrameType, TracebackType
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.durable.isolation import is_poison
 from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
 from pragmatic_ddd.application.durable.outcomes import Failure
@@ -53,7 +53,7 @@ def log_call(
     logger.log(
         level,
         "event %s (%s)%s: subscriber %r %s (%s)",
-        log_safe(first.message.message_id),
+        escape_controls(first.message.message_id),
         first.message.event_type,
         f" and {len(deliveries) - 1} more" if len(deliveries) > 1 else "",
         subscriber,
@@ -93,14 +93,14 @@ def log_failure(
     _failure_logger.log(
         logging.ERROR if is_dead or is_stuck else retry_level,
         "event %s (%s%s): subscriber %r failed and %s (%s): %s%s",
-        log_safe(message.message_id),
+        escape_controls(message.message_id),
         message.event_type,
         "" if is_default_job_key(message.aggregate_id) else f" of {message.aggregate_id!r}",
         subscriber,
         _consequence(handler, failure),
         describe_call(delivery, failure.seconds, used),
         result.error,
-        f" (same traceback as event {log_safe(earlier_event)})" if earlier_event else "",
+        f" (same traceback as event {escape_controls(earlier_event)})" if earlier_event else "",
         exc_info=(type(error), error, frames) if has_traceback else None,
         extra=delivery_fields(delivery, subscriber),
     )

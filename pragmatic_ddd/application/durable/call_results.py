@@ -1,4 +1,4 @@
-"""The ways in which a handler's call can end. ``processing`` turns each into an ``Outcome``."""
+"""The ways in which a handler's call can end. ``processing`` turns each into a ``StepOutcome``."""
 
 import enum
 from typing import TypeAlias

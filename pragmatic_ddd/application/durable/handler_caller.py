@@ -29,7 +29,7 @@ from pragmatic_ddd.application.durable.throttle import Throttle
 from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.inbox.watermark import new_message_id
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
-from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
+from pragmatic_ddd.application.message_context import AttemptState, current_attempt
 from pragmatic_ddd.application.metrics import record_metric, report_timeout
 from pragmatic_ddd.domain.callables import is_true
 from pragmatic_ddd.domain.events import DomainEvent
@@ -80,7 +80,7 @@ class HandlerCaller:
     has_called: bool = attrs.field(default=False, init=False)
     called_at: float = attrs.field(default=0.0, init=False)
 
-    def call(self, events: DecodedBatch, state: DeliveryState) -> CallResult:
+    def call(self, events: DecodedBatch, state: AttemptState) -> CallResult:
         """Call the handler, and return how the call has ended.
 
         Raises:
@@ -112,7 +112,7 @@ class HandlerCaller:
         )
 
     def _supervise(
-        self, call: HandlerCall, events: DecodedBatch, state: DeliveryState
+        self, call: HandlerCall, events: DecodedBatch, state: AttemptState
     ) -> Committed | Returned:
         function = functools.partial(self._check_and_call, call, events, state)
         queues = {item.queue for item in events}
@@ -122,12 +122,12 @@ class HandlerCaller:
         return self.supervisor.run_in_worker(call, function, queues, self.replace_worker)
 
     def _check_and_call(
-        self, call: HandlerCall, events: DecodedBatch, state: DeliveryState
+        self, call: HandlerCall, events: DecodedBatch, state: AttemptState
     ) -> Committed | Returned:
         """Check the condition, wait for the rate limit, and call the handler."""
         deliveries = [item.delivery for item in events]
         wanted = list(events.values())
-        current_delivery.set(state)
+        current_attempt.set(state)
         first = deliveries[0]
         # An earlier attempt may have moved a watermark without marking its delivery.
         new_message_id.set(None if first.failures or first.takeovers else first.message.message_id)

@@ -21,7 +21,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.application.durable.supervision import CallSupervisor
 from pragmatic_ddd.application.logs.log_fields import delivery_fields
@@ -67,7 +67,7 @@ class Isolation:
             is_last = delivery.crashes == MAX_ISOLATED_CRASHES
             _logger.warning(
                 "event %s was running in subscriber %r when its process crashed or stalled, so %s",
-                log_safe(delivery.message.message_id),
+                escape_controls(delivery.message.message_id),
                 subscriber.name,
                 "this process starts no other handler for up to a minute"
                 if is_last

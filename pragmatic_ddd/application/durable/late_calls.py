@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.background.process import busy_pool_threads
 from pragmatic_ddd.application.background.threads import JoinableThread
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
@@ -66,7 +66,7 @@ class LateCalls:
                 "subscriber %r is still handling event %s after durable.shutdown-timeout; unless "
                 "it finishes before this process exits, the event is handled again",
                 item.queue.subscriber,
-                log_safe(item.delivery.message.message_id),
+                escape_controls(item.delivery.message.message_id),
                 extra=delivery_fields(item.delivery, item.queue.subscriber),
             )
         if (error := self._leases.shutdown_error) is not None:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 from weakref import WeakSet
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import ClaimedQueue, IDeliveryStore
 
@@ -88,7 +88,7 @@ class Leases:
             "the same events: %s. If a handler holds the GIL for that long, as native code can, "
             "run that code in a child process, or raise durable.lease from %g s",
             now - min(deadlines[queue] for queue in expired) + self._seconds,
-            log_safe(", ".join(events)),
+            escape_controls(", ".join(events)),
             self._seconds,
         )
 

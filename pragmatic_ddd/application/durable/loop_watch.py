@@ -22,7 +22,7 @@ from collections.abc import Callable
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd.application.background.periodic import Job, PeriodicRunner
+from pragmatic_ddd.application.background.periodic import PeriodicRunner, PeriodicTask
 from pragmatic_ddd.application.durable.calls import HandlerCall
 from pragmatic_ddd.application.durable.supervision import CallSupervisor
 
@@ -58,7 +58,9 @@ class LoopWatch:
         self._is_needed: Callable[[], bool] = lambda: False
         self._on_resume: Callable[[], None] = lambda: None
         self._lock = threading.Lock()
-        self._runner = PeriodicRunner("durable-loop-watch", [Job(self._check, self._report_error)])
+        self._runner = PeriodicRunner(
+            "durable-loop-watch", [PeriodicTask(self._check, self._report_error)]
+        )
 
     @property
     def is_blocked(self) -> bool:

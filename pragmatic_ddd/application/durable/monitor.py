@@ -10,11 +10,11 @@ from typing import Final, Protocol
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.background.deferral import deferrable
 from pragmatic_ddd.application.background.periodic import (
-    Job,
     PeriodicRunner,
+    PeriodicTask,
     Purge,
     delay_after_measuring,
 )
@@ -90,15 +90,19 @@ class DeliveryMonitor:
         self.purge = Purge(
             lambda size: self.store.purge(older_than=self.retention, batch_size=size)
         )
-        jobs = [
-            Job(self._report_stalls, self._report_error),
-            Job(self._measure, self._report_error),
-            Job(deferrable(self.purge.step), self._report_error),
-            Job(deferrable(self._heartbeat), self._report_error, first_delay=HEARTBEAT_INTERVAL),
+        tasks = [
+            PeriodicTask(self._report_stalls, self._report_error),
+            PeriodicTask(self._measure, self._report_error),
+            PeriodicTask(deferrable(self.purge.step), self._report_error),
+            PeriodicTask(
+                deferrable(self._heartbeat), self._report_error, first_delay=HEARTBEAT_INTERVAL
+            ),
         ]
         if offers(store := self.store, IRequeuesOrphans):
-            jobs.append(Job(lambda: store.requeue_orphans(self.scheduler.wake), self._report_error))
-        self._runner = PeriodicRunner("durable-monitor", jobs)
+            tasks.append(
+                PeriodicTask(lambda: store.requeue_orphans(self.scheduler.wake), self._report_error)
+            )
+        self._runner = PeriodicRunner("durable-monitor", tasks)
 
     def start(self) -> None:
         """Record the first heartbeat, and start the thread."""
@@ -168,7 +172,7 @@ class DeliveryMonitor:
                 "subscriber %r has been handling event %s for more than %g s; if that is "
                 "expected, raise consumer.slow-handler-threshold",
                 item.queue.subscriber,
-                log_safe(item.delivery.message.message_id),
+                escape_controls(item.delivery.message.message_id),
                 self.health.slow_after.total_seconds(),
                 extra=delivery_fields(item.delivery, item.queue.subscriber),
             )

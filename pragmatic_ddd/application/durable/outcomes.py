@@ -34,7 +34,7 @@ class Failure:
 
 
 @attrs.frozen(kw_only=True)
-class Outcome:
+class StepOutcome:
     """The result of one step of an attempt. A delivery that it does not list keeps waiting.
 
     Attributes:

@@ -1,6 +1,6 @@
 """One attempt at claimed deliveries. ``_Attempt.run`` lists its steps.
 
-A call ends with a ``CallResult``, which ``_Attempt._outcome_of`` turns into an ``Outcome``.
+A call ends with a ``CallResult``, which ``_Attempt._outcome_of`` turns into a ``StepOutcome``.
 ``failure_policy`` has the table of failures, and ``isolation`` explains how the events that were
 running during a crash are called.
 """
@@ -17,7 +17,7 @@ from typing import assert_never
 
 import attrs
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.durable import call_log
 from pragmatic_ddd.application.durable.call_results import (
     CallResult,
@@ -49,7 +49,7 @@ from pragmatic_ddd.application.durable.logged_tracebacks import LoggedTracebacks
 from pragmatic_ddd.application.durable.outcomes import (
     Failure,
     Item,
-    Outcome,
+    StepOutcome,
     count_as_interrupted,
     first_of_each_queue,
 )
@@ -63,7 +63,7 @@ from pragmatic_ddd.application.events.handler_errors import release_frames
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.logs.log_fields import delivery_fields
 from pragmatic_ddd.application.logs.permanent_failures import failure_level
-from pragmatic_ddd.application.message_context import DeliveryState
+from pragmatic_ddd.application.message_context import AttemptState
 from pragmatic_ddd.application.metrics import record_metric, report_throttling
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import (
@@ -281,12 +281,12 @@ class _Attempt:
             is_held = self.subscriber.workers.blocking(lambda: store.mark_started(item.delivery))
         except OutboxStoreError as error:
             failure = self._uncounted_failure(item, error)
-            self._apply(Outcome(failures=[failure]))
+            self._apply(StepOutcome(failures=[failure]))
             # The retries after an outage fail here, before the handler can.
             self.processor.outages.record(self.handler, self.began_at, failure.result.retry_in)
             return
         if not is_held:
-            self._apply(Outcome(lost=[item]))
+            self._apply(StepOutcome(lost=[item]))
             return
         finished = queue.finished
         self.run([item])
@@ -296,7 +296,7 @@ class _Attempt:
             try:
                 self.subscriber.workers.blocking(lambda: store.unmark_started(item.delivery))
             except OutboxStoreError as error:
-                self._apply(Outcome(failures=[self._uncounted_failure(item, error)]))
+                self._apply(StepOutcome(failures=[self._uncounted_failure(item, error)]))
 
     def run_in_isolation(self, item: Item) -> None:
         """Run an event that may crash the process, unless another such event is running."""
@@ -308,13 +308,15 @@ class _Attempt:
             "this event was running when its process crashed. Such events run one at a time, and "
             "it waits for another"
         )
-        self._apply(Outcome(failures=[self._uncounted_failure(item, busy)]))
+        self._apply(StepOutcome(failures=[self._uncounted_failure(item, busy)]))
 
     def reject_poison(self, item: Item) -> None:
         """Dead-letter an event that has crashed the process in every isolated call."""
-        self._apply(Outcome(failures=[self._failure(item, RuntimeError(_CRASHES), DEAD_LETTER)]))
+        self._apply(
+            StepOutcome(failures=[self._failure(item, RuntimeError(_CRASHES), DEAD_LETTER)])
+        )
 
-    def _decode(self, batch: Sequence[Item]) -> tuple[DecodedBatch, Outcome]:
+    def _decode(self, batch: Sequence[Item]) -> tuple[DecodedBatch, StepOutcome]:
         """Return the events of each queue up to its first failure, and those failures."""
         events: DecodedBatch = {}
         failures: list[Failure] = []
@@ -341,13 +343,13 @@ class _Attempt:
                     pause = outcome.pause or pause
                 if pause is not None:
                     break
-        return events, Outcome(failures=failures, pause=pause)
+        return events, StepOutcome(failures=failures, pause=pause)
 
-    def _after_decoding_error(self, item: Item, error: Exception) -> Outcome:
+    def _after_decoding_error(self, item: Item, error: Exception) -> StepOutcome:
         if isinstance(error, UnknownEventTypeError):
-            return Outcome(failures=[self._uncounted_failure(item, error)])
+            return StepOutcome(failures=[self._uncounted_failure(item, error)])
         if is_invalid_event(error):
-            return Outcome(failures=[self._failure(item, error, DEAD_LETTER)])
+            return StepOutcome(failures=[self._failure(item, error, DEAD_LETTER)])
         # A custom serializer may need another service, as a handler does.
         return self._follow_policy([item], outage_behind(error) or error, None)
 
@@ -356,21 +358,21 @@ class _Attempt:
             with contextlib.suppress(Exception):  # the call has then failed with the same error
                 self.saga_key = str(self.handler.saga_key(next(iter(events.values()))))
 
-    def _outcome_of(self, result: CallResult, batch: Sequence[Item]) -> Outcome:  # noqa: PLR0911  # one for each case
+    def _outcome_of(self, result: CallResult, batch: Sequence[Item]) -> StepOutcome:  # noqa: PLR0911  # one for each case
         """Decide what a call's result means for its deliveries."""
         match result:
             case Committed():
-                return Outcome(finished=batch)
+                return StepOutcome(finished=batch)
             case Returned():
                 return self._mark_done(batch)
             case Throttled():
-                return Outcome(is_throttled=True)
+                return StepOutcome(is_throttled=True)
             case Skipped():
-                return Outcome()
+                return StepOutcome()
             case Failed(early_commit=EarlyCommit.YES):
                 return self._reject_early_commit(batch, result)
             case Failed() if len(batch) == 1 and (refusal := result.transaction.commit_refusal):
-                return Outcome(failures=[self._failure(batch[0], refusal, DEAD_LETTER, result)])
+                return StepOutcome(failures=[self._failure(batch[0], refusal, DEAD_LETTER, result)])
             case Failed(early_commit=EarlyCommit.UNKNOWN) if len(batch) > 1:
                 # Not split, because the halves' results would not have this call's marks.
                 return self._retry_uncounted(batch, result.error, result)
@@ -379,7 +381,7 @@ class _Attempt:
             case _:
                 assert_never(result)
 
-    def _mark_done(self, batch: Sequence[Item]) -> Outcome:
+    def _mark_done(self, batch: Sequence[Item]) -> StepOutcome:
         """Mark deliveries before their successors start, so that a crash cannot reorder them."""
         deliveries = [item.delivery for item in batch]
         try:
@@ -394,10 +396,10 @@ class _Attempt:
                 error,
                 extra=delivery_fields(deliveries[0], self.subscriber.name),
             )
-            return Outcome(unmarked=batch)
-        return Outcome(finished=batch)
+            return StepOutcome(unmarked=batch)
+        return StepOutcome(finished=batch)
 
-    def _mark_done_late(self, batch: Sequence[Item], error: ClaimLostError) -> Outcome:
+    def _mark_done_late(self, batch: Sequence[Item], error: ClaimLostError) -> StepOutcome:
         """Keep the success of a call whose claim was taken over, where that can reorder nothing.
 
         A handler that holds the GIL for longer than the lease stalls its renewal, so another
@@ -424,23 +426,23 @@ class _Attempt:
                 finished.append(item)
             else:
                 failures[item.queue] = self._uncounted_failure(item, error)
-        return Outcome(finished=finished, failures=list(failures.values()))
+        return StepOutcome(finished=finished, failures=list(failures.values()))
 
-    def _reject_early_commit(self, batch: Sequence[Item], call: Failed) -> Outcome:
+    def _reject_early_commit(self, batch: Sequence[Item], call: Failed) -> StepOutcome:
         error = UnitOfWorkError(describe_early_commit(error_line(call.error)))
         error.__cause__ = call.error
         result = attrs.evolve(DEAD_LETTER, is_committed_early=True)
-        return Outcome(failures=[self._failure(item, error, result, call) for item in batch])
+        return StepOutcome(failures=[self._failure(item, error, result, call) for item in batch])
 
     def _retry_uncounted(
         self, batch: Sequence[Item], error: Exception, call: Failed | None
-    ) -> Outcome:
+    ) -> StepOutcome:
         firsts = first_of_each_queue(batch)
-        return Outcome(failures=[self._uncounted_failure(item, error, call) for item in firsts])
+        return StepOutcome(failures=[self._uncounted_failure(item, error, call) for item in firsts])
 
     def _follow_policy(
         self, batch: Sequence[Item], error: Exception, call: Failed | None
-    ) -> Outcome:
+    ) -> StepOutcome:
         """Apply the table in ``failure_policy``."""
         if not isinstance(error, RetryLater):
             if self.policy.is_outage_or_shutdown(error):
@@ -450,12 +452,12 @@ class _Attempt:
                     self._failure(item, error, self.policy.during_pause(item.delivery), call)
                     for item in first_of_each_queue(batch)
                 ]
-                return Outcome(failures=failures, pause=self.policy.pause(error))
+                return StepOutcome(failures=failures, pause=self.policy.pause(error))
         if len(batch) > 1:
             self._log_split(batch, error, call)
-            return Outcome(to_split=batch)
+            return StepOutcome(to_split=batch)
         result = self.policy.own_failure(batch[0].delivery, error)
-        return Outcome(failures=[self._failure(batch[0], error, result, call)])
+        return StepOutcome(failures=[self._failure(batch[0], error, result, call)])
 
     def _uncounted_failure(
         self, item: Item, error: Exception, call: Failed | None = None
@@ -489,7 +491,7 @@ class _Attempt:
             item=item, error=error, result=result, handler_package=package, seconds=seconds
         )
 
-    def _apply(self, outcome: Outcome) -> None:
+    def _apply(self, outcome: StepOutcome) -> None:
         """Change the queues, and report the failures."""
         outcome.apply_to_queues()
         self.pause = outcome.pause or self.pause
@@ -511,7 +513,7 @@ class _Attempt:
             delay = failure.result.retry_in.total_seconds()
             self._log_call([failure.item], f"postponed it by {delay:.1f} s")
 
-    def _track_outage(self, error: Exception, outcome: Outcome, started_at: float) -> None:
+    def _track_outage(self, error: Exception, outcome: StepOutcome, started_at: float) -> None:
         """Tell the health check whether this handler can reach the database."""
         if isinstance(error, InboxUnavailableError) and outcome.failures:
             retry_in = outcome.failures[0].result.retry_in
@@ -559,7 +561,7 @@ class _Attempt:
             "subscriber %r: a batch of %d events failed, and is split (first event %s, %s): %s",
             self.subscriber.name,
             len(batch),
-            log_safe(first.message.message_id),
+            escape_controls(first.message.message_id),
             call_log.describe_call(first, time.monotonic() - self.caller.called_at),
             "; ".join([error_line(error), *_commit_notes(call)]),
             extra=delivery_fields(first, self.subscriber.name),
@@ -573,11 +575,11 @@ _CRASHES = (
 )
 
 
-def _state_of(batch: Sequence[Item]) -> DeliveryState:
+def _state_of(batch: Sequence[Item]) -> AttemptState:
     """Return what ``MessageContext`` shows. Call it before this call counts as interrupted."""
     first = batch[0].delivery
     was_interrupted = any(item.delivery.takeovers or item.queue.interrupted for item in batch)
-    return DeliveryState(first.topic, first.attempts + 1, was_interrupted)
+    return AttemptState(first.topic, first.attempts + 1, was_interrupted)
 
 
 def _stored_error(error: Exception) -> str:

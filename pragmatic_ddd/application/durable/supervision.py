@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import NamedTuple, TypeVar
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.background.threads import start_thread
 from pragmatic_ddd.application.durable.calls import Callback, HandlerCall, current_call
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber, IWorkers
@@ -181,7 +181,7 @@ def _end(call: HandlerCall, running: _Running) -> None:
         _logger.warning(
             "event %s was skipped, but subscriber %r is still running, and cannot be stopped. Its "
             "session can no longer commit, but its other effects continue until it returns",
-            log_safe(", ".join(delivery.message.message_id for delivery in skipped)),
+            escape_controls(", ".join(delivery.message.message_id for delivery in skipped)),
             call.subscriber,
             extra=delivery_fields(skipped[0], call.subscriber) if skipped else None,
         )

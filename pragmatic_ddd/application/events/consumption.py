@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, TypeAlias
 import attrs
 
 from pragmatic_ddd._misuse import MisuseLog
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.dispatch import Dispatcher, Outcome, SubscriberOutcome
 from pragmatic_ddd.application.events.formats import TopicFormat, Unrecognized, decode_foreign
@@ -29,7 +29,7 @@ from pragmatic_ddd.application.events.wire_format import (
     ReceivedEvent,
 )
 from pragmatic_ddd.application.logs.log_lines import error_text
-from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
+from pragmatic_ddd.application.message_context import AttemptState, current_attempt
 from pragmatic_ddd.application.metrics import record_metric, report_unrecognized
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
@@ -265,12 +265,12 @@ class EventConsumption:
         received = read()
         if not self._is_addressed(received, name):
             return
-        current_delivery.set(DeliveryState(received.topic, attempt))
+        current_attempt.set(AttemptState(received.topic, attempt))
         event, addressee = self._decode(received), received.addressee
-        course = self.dispatcher.begin(
+        progress = self.dispatcher.begin(
             event, subscriber=addressee.subscriber, only_this=addressee.only_this
         )
-        while ready := course.ready():
+        while ready := progress.ready():
             for subscriber in ready:
                 if self._is_to_be_delayed(subscriber, addressee):
                     self._delay(received, subscriber, done)
@@ -279,8 +279,8 @@ class EventConsumption:
                 outcome = done.get(code) or self.dispatcher.run_in_worker(subscriber, event)
                 if outcome.error is None or is_unplaced(outcome.error, event.event_id):
                     done[code] = outcome
-                course.record(outcome)
-        if failures := course.failures():
+                progress.record(outcome)
+        if failures := progress.failures():
             error = SubscribersFailedError(event.event_type, event.event_id, failures)
             raise error from failures[0].error
 
@@ -333,7 +333,7 @@ class EventConsumption:
                 "%s: group %s has no subscriber for %s; events of this type are ignored",
                 where,
                 self.group,
-                log_safe(event_type),
+                escape_controls(event_type),
             )
         else:
             _misuse.always("unknown-event-type").warn(
@@ -342,7 +342,7 @@ class EventConsumption:
                 "its new name",
                 where,
                 self.group,
-                log_safe(event_type),
+                escape_controls(event_type),
             )
 
     def _report_unrecognized(self, reason: str, where: str) -> None:

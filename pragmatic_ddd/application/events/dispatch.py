@@ -3,10 +3,10 @@
 ``Dispatcher.dispatch`` does this in the calling thread. An event manager with its own threads uses
 the individual steps::
 
-    course = dispatcher.begin(event)
-    while ready := course.ready():
+    progress = dispatcher.begin(event)
+    while ready := progress.ready():
         for subscriber in ready:
-            course.record(dispatcher.call(subscriber, event))
+            progress.record(dispatcher.call(subscriber, event))
 """
 
 import contextvars
@@ -154,12 +154,12 @@ class Dispatcher:
         Raises:
             SubscriptionError: There is no such subscriber.
         """
-        course = self.begin(event, subscriber=subscriber, only_this=only_this)
+        progress = self.begin(event, subscriber=subscriber, only_this=only_this)
         context = contextvars.copy_context()
-        while ready := course.ready():
+        while ready := progress.ready():
             for next_subscriber in ready:
-                course.record(context.run(self.call, next_subscriber, event, final=final))
-        return course.outcomes()
+                progress.record(context.run(self.call, next_subscriber, event, final=final))
+        return progress.outcomes()
 
     def begin(
         self, event: DomainEvent, *, subscriber: str | None = None, only_this: bool = False

@@ -10,7 +10,7 @@ from typing import TypeAlias
 import attrs
 from attrs import validators
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.events.consumption import SubscribersFailedError
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.application.logs.log_lines import error_text
@@ -165,7 +165,7 @@ def error_line(error: BaseException) -> str:
         return f"{name}, whose __str__ raised {type(failure).__name__}"
     if not isinstance(error, SubscribersFailedError):  # its text already names each error type
         text = f"{name}: {text}" if text else name
-    text = log_safe(text[: _MAX_LOGGED_CHARACTERS + 1])  # it may quote a message
+    text = escape_controls(text[: _MAX_LOGGED_CHARACTERS + 1])  # it may quote a message
     if len(text) > _MAX_LOGGED_CHARACTERS:
         return f"{text[:_MAX_LOGGED_CHARACTERS]}…"
     return text

@@ -14,7 +14,7 @@ from typing import Final, TypeGuard
 
 import attrs
 
-from pragmatic_ddd._plain_text import log_safe
+from pragmatic_ddd._plain_text import escape_controls
 from pragmatic_ddd.application.message_context import handled_event_fields
 from pragmatic_ddd.errors import UnplacedEventError
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
@@ -152,7 +152,7 @@ def _warn(arrival: Arrival, reason: str) -> None:
     _logger.warning(
         "event %s (%s %r at %s) was dropped for subscriber %s: %s",
         arrival.message_id,
-        log_safe(arrival.aggregate_type),
+        escape_controls(arrival.aggregate_type),
         arrival.aggregate_id,
         arrival.place,
         arrival.subscriber,

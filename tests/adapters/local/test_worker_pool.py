@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from pragmatic_ddd_local.worker_pool import DelayScheduler, Job, WorkerPool
+from pragmatic_ddd_local.worker_pool import DelayScheduler, PooledCall, WorkerPool
 from tests.adapters.local.shop import A_WHILE
 
 AN_HOUR = dt.timedelta(hours=1)
@@ -15,13 +15,13 @@ def a_pool(*, workers: int = 1, queue_size: int = 1) -> WorkerPool:
     return WorkerPool("test", workers, queue_size)
 
 
-def test_workers_run_the_jobs() -> None:
+def test_workers_run_the_calls() -> None:
     pool = a_pool(workers=3, queue_size=100)
     pool.start()
     threads: set[str] = set()
 
     for number in range(50):
-        pool.submit(Job(str(number), lambda: threads.add(threading.current_thread().name)))
+        pool.submit(PooledCall(str(number), lambda: threads.add(threading.current_thread().name)))
 
     assert pool.wait_until_idle(A_WHILE)
     assert threads <= {"test-0", "test-1", "test-2"}
@@ -29,7 +29,7 @@ def test_workers_run_the_jobs() -> None:
     pool.join(A_WHILE)
 
 
-def test_a_full_queue_runs_the_job_in_the_caller() -> None:
+def test_a_full_queue_runs_the_call_in_the_caller() -> None:
     pool = a_pool()
     pool.start()
     started, gate, by = threading.Event(), threading.Event(), []
@@ -38,10 +38,10 @@ def test_a_full_queue_runs_the_job_in_the_caller() -> None:
         started.set()
         gate.wait(10)
 
-    pool.submit(Job("blocking", block))
+    pool.submit(PooledCall("blocking", block))
     assert started.wait(10)
-    pool.submit(Job("queued", lambda: by.append("worker")))
-    pool.submit(Job("third", lambda: by.append(threading.current_thread().name)))
+    pool.submit(PooledCall("queued", lambda: by.append("worker")))
+    pool.submit(PooledCall("third", lambda: by.append(threading.current_thread().name)))
     assert by == [threading.current_thread().name]
 
     gate.set()
@@ -51,14 +51,14 @@ def test_a_full_queue_runs_the_job_in_the_caller() -> None:
     pool.join(A_WHILE)
 
 
-def test_a_closed_pool_runs_the_job_in_the_caller() -> None:
+def test_a_closed_pool_runs_the_call_in_the_caller() -> None:
     pool = a_pool()
     pool.start()
     pool.close()
     pool.join(A_WHILE)
     done: list[str] = []
 
-    pool.submit(Job("late", lambda: done.append(threading.current_thread().name)))
+    pool.submit(PooledCall("late", lambda: done.append(threading.current_thread().name)))
 
     assert done == [threading.current_thread().name]
 
@@ -69,8 +69,8 @@ def test_a_worker_survives_system_exit(caplog: pytest.LogCaptureFixture) -> None
     done = threading.Event()
 
     with caplog.at_level(logging.ERROR):
-        pool.submit(Job("mail of shop.order.paid", lambda: sys.exit(1)))
-        pool.submit(Job("next", done.set))
+        pool.submit(PooledCall("mail of shop.order.paid", lambda: sys.exit(1)))
+        pool.submit(PooledCall("next", done.set))
         assert done.wait(10)
 
     assert "mail of shop.order.paid" in caplog.text
@@ -79,7 +79,7 @@ def test_a_worker_survives_system_exit(caplog: pytest.LogCaptureFixture) -> None
     pool.join(A_WHILE)
 
 
-def test_close_returns_the_unfinished_jobs() -> None:
+def test_close_returns_the_unfinished_calls() -> None:
     pool = a_pool(queue_size=10)
     pool.start()
     started, gate = threading.Event(), threading.Event()
@@ -89,18 +89,18 @@ def test_close_returns_the_unfinished_jobs() -> None:
         gate.wait(10)
 
     never: list[str] = []
-    pool.submit(Job("running", block))
+    pool.submit(PooledCall("running", block))
     assert started.wait(10)
-    pool.submit(Job("queued", lambda: never.append("done")))
+    pool.submit(PooledCall("queued", lambda: never.append("done")))
 
     assert not pool.wait_until_idle(dt.timedelta())
-    assert {job.description for job in pool.close()} == {"running", "queued"}
+    assert {call.description for call in pool.close()} == {"running", "queued"}
     gate.set()
     pool.join(A_WHILE)
     assert never == []
 
 
-def test_the_scheduler_waits_for_capacity_and_never_runs_a_job() -> None:
+def test_the_scheduler_waits_for_capacity_and_never_runs_a_call() -> None:
     pool = a_pool()
     scheduler = DelayScheduler("delay", pool)
     pool.start()
@@ -111,11 +111,11 @@ def test_the_scheduler_waits_for_capacity_and_never_runs_a_job() -> None:
         started.set()
         gate.wait(10)
 
-    pool.submit(Job("blocking", block))
+    pool.submit(PooledCall("blocking", block))
     assert started.wait(10)
     for number in range(5):
-        job = Job(str(number), lambda: by.append(threading.current_thread().name))
-        scheduler.postpone(job, dt.timedelta())
+        call = PooledCall(str(number), lambda: by.append(threading.current_thread().name))
+        scheduler.postpone(call, dt.timedelta())
     gate.set()
 
     assert pool.wait_until_idle(A_WHILE)
@@ -125,14 +125,14 @@ def test_the_scheduler_waits_for_capacity_and_never_runs_a_job() -> None:
     scheduler.join(A_WHILE)
 
 
-def test_jobs_run_in_order_of_due_time() -> None:
+def test_calls_run_in_order_of_due_time() -> None:
     now = [0.0]
     pool = a_pool(queue_size=100)
     scheduler = DelayScheduler("delay", pool, lambda: now[0])
     done: list[int] = []
     for seconds in (30, 10, 20, 10):
-        job = Job(str(seconds), lambda seconds=seconds: done.append(seconds))  # type: ignore[misc]  # mypy cannot infer it
-        scheduler.postpone(job, dt.timedelta(seconds=seconds))
+        call = PooledCall(str(seconds), lambda seconds=seconds: done.append(seconds))  # type: ignore[misc]  # mypy cannot infer it
+        scheduler.postpone(call, dt.timedelta(seconds=seconds))
     now[0] = 25.0
 
     pool.start()
@@ -149,16 +149,16 @@ def test_jobs_run_in_order_of_due_time() -> None:
     scheduler.join(A_WHILE)
 
 
-def test_skip_delays_submits_jobs_immediately() -> None:
+def test_skip_delays_submits_calls_immediately() -> None:
     pool = a_pool(queue_size=10)
     scheduler = DelayScheduler("delay", pool)
     pool.start()
     scheduler.start()
     done: list[str] = []
 
-    scheduler.postpone(Job("early", lambda: done.append("early")), AN_HOUR)
+    scheduler.postpone(PooledCall("early", lambda: done.append("early")), AN_HOUR)
     scheduler.skip_delays()
-    scheduler.postpone(Job("late", lambda: done.append("late")), AN_HOUR)
+    scheduler.postpone(PooledCall("late", lambda: done.append("late")), AN_HOUR)
 
     assert pool.wait_until_idle(A_WHILE)
     assert sorted(done) == ["early", "late"]
@@ -167,12 +167,12 @@ def test_skip_delays_submits_jobs_immediately() -> None:
     scheduler.join(A_WHILE)
 
 
-def test_a_closed_scheduler_does_not_submit_its_jobs() -> None:
+def test_a_closed_scheduler_does_not_submit_its_calls() -> None:
     pool = a_pool()
     scheduler = DelayScheduler("delay", pool)
-    scheduler.postpone(Job("held", lambda: None), AN_HOUR)
+    scheduler.postpone(PooledCall("held", lambda: None), AN_HOUR)
     scheduler.close()
     scheduler.start()
     scheduler.join(A_WHILE)
 
-    assert [job.description for job in pool.close()] == ["held"]
+    assert [call.description for call in pool.close()] == ["held"]

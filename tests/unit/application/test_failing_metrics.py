@@ -15,7 +15,7 @@ from pragmatic_ddd_local import InMemoryEventManager, InMemoryOutboxStore
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.support.outbox_builders import a_message, push, seconds, status
 
-# The backlog has a maintenance job of its own, which handles its errors.
+# The backlog has a maintenance task of its own, which handles its errors.
 COUNTERS = IEventMetrics.__abstractmethods__ - {"backlog"}
 
 

@@ -27,7 +27,7 @@ from pragmatic_ddd.application.outbox.config import OutboxRelayConfig, mode_of
 from pragmatic_ddd.application.outbox.destination import rule
 from pragmatic_ddd.application.outbox.destination.identity import Destination, destination_of
 from pragmatic_ddd.application.outbox.destination.state import DestinationRecord, OutboxState
-from pragmatic_ddd.application.outbox.sending.timeouts import with_limits
+from pragmatic_ddd.application.outbox.sending.store_calls import with_limits
 from pragmatic_ddd.application.outbox.store_internals import internals_of
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath

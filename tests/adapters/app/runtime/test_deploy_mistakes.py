@@ -373,6 +373,6 @@ def test_a_broker_can_be_added_right_after_the_old_processes_have_stopped(shop, 
         shop.run(old, "direct")
     with shop.release(shop.old) as new:
         shop.run(new, "through the broker")
-        new._lifecycle.runtime._receipts.job.work()
+        new._lifecycle.runtime._receipts.task.work()
 
     assert warnings_in(caplog) == []

@@ -1,12 +1,12 @@
-"""Periodic jobs and their thread."""
+"""Periodic tasks and their thread."""
 
 import datetime as dt
 import queue
 
 from pragmatic_ddd.application.background.periodic import (
     PURGE_INTERVAL,
-    Job,
     PeriodicRunner,
+    PeriodicTask,
     Purge,
     Reminder,
 )
@@ -15,7 +15,7 @@ HOUR = dt.timedelta(hours=1)
 PATIENCE = dt.timedelta(seconds=30)
 
 
-def test_a_runner_survives_any_error_and_runs_a_woken_job():
+def test_a_runner_survives_any_error_and_runs_a_woken_task():
     calls = queue.SimpleQueue()
 
     def note(name):
@@ -25,8 +25,8 @@ def test_a_runner_survives_any_error_and_runs_a_woken_job():
     def leave():
         raise SystemExit
 
-    failing = Job(leave, lambda error: note(type(error)))
-    woken = Job(lambda: note("woken"), note, first_delay=HOUR)
+    failing = PeriodicTask(leave, lambda error: note(type(error)))
+    woken = PeriodicTask(lambda: note("woken"), note, first_delay=HOUR)
     runner = PeriodicRunner("test", [woken, failing], on_stop=lambda: note("stopped"))
     runner.start()
     assert calls.get(timeout=30) is SystemExit

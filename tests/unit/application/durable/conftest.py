@@ -81,9 +81,9 @@ def _replace_clocks(monkeypatch, simulation):
     for module in (*_MODULES_WITH_A_CLOCK, periodic, deliveries):
         monkeypatch.setattr(module, "time", simulation)
     # These classes have bound the real clock as a default, when they were imported.
-    job = functools.partial(periodic.Job, monotonic=simulation.monotonic)
-    monkeypatch.setattr(loop_watch, "Job", job)
-    monkeypatch.setattr(monitor, "Job", job)
+    task = functools.partial(periodic.PeriodicTask, monotonic=simulation.monotonic)
+    monkeypatch.setattr(loop_watch, "PeriodicTask", task)
+    monkeypatch.setattr(monitor, "PeriodicTask", task)
     poll_interval = functools.partial(PollInterval, monotonic=simulation.monotonic)
     monkeypatch.setattr(claim_timetable, "PollInterval", poll_interval)
     attempt = processing._Attempt
@@ -112,8 +112,8 @@ def _replace_threads(monkeypatch, simulation):
     futures = SimpleNamespace(Future=Future, wait=wait_for_futures)
     monkeypatch.setattr(supervision, "concurrent", SimpleNamespace(futures=futures))
 
-    def new_runner(name, jobs):
-        runner = periodic.PeriodicRunner(name, jobs)
+    def new_runner(name, tasks):
+        runner = periodic.PeriodicRunner(name, tasks)
         runner._wake_up = primitives.SimulatedWakeUp(simulation)
         return runner
 

@@ -8,7 +8,7 @@ import pytest
 
 from pragmatic_ddd.application.durable.config import Retry, RetryLater
 from pragmatic_ddd.application.inbox.watermark import new_message_id
-from pragmatic_ddd.application.message_context import DeliveryState, current_delivery
+from pragmatic_ddd.application.message_context import AttemptState, current_attempt
 from pragmatic_ddd.errors import (
     ClaimLostError,
     EventGapError,
@@ -217,14 +217,14 @@ def test_an_error_keeps_its_frames_only_until_it_is_reported(harness, keeps_trac
 @pytest.mark.parametrize(
     ("history", "state", "new_id"),
     [
-        ({"topic": "orders"}, DeliveryState("orders", 1, was_interrupted=False), "a1"),
-        ({"attempts": 2, "failures": 5}, DeliveryState("", 3, was_interrupted=False), None),
-        ({"takeovers": 1}, DeliveryState("", 1, was_interrupted=True), None),
+        ({"topic": "orders"}, AttemptState("orders", 1, was_interrupted=False), "a1"),
+        ({"attempts": 2, "failures": 5}, AttemptState("", 3, was_interrupted=False), None),
+        ({"takeovers": 1}, AttemptState("", 1, was_interrupted=True), None),
     ],
 )
 def test_a_handler_sees_the_history_of_its_delivery(harness, history, state, new_id):
     seen = []
-    harness.actions["a1"] = lambda: seen.append((current_delivery.get(), new_message_id.get()))
+    harness.actions["a1"] = lambda: seen.append((current_attempt.get(), new_message_id.get()))
 
     harness.process(queues("a1", **history))
 

@@ -183,12 +183,12 @@ def test_concurrent_dispatch_calls_each_subscriber_once(desk: Desk) -> None:
         desk.add(f"r{number}")
         desk.add(f"s{number}", f"r{number}", *([f"s{number - 1}"] if number else []))
     event = OrderPaid(aggregate_id="1")
-    course = desk.dispatcher.begin(event)
+    progress = desk.dispatcher.begin(event)
 
     def go_on() -> None:
-        while ready := course.ready():
+        while ready := progress.ready():
             for subscriber in ready:
-                course.record(desk.dispatcher.call(subscriber, event))
+                progress.record(desk.dispatcher.call(subscriber, event))
 
     threads = [threading.Thread(target=go_on) for _ in range(8)]
     for thread in threads:
@@ -198,5 +198,5 @@ def test_concurrent_dispatch_calls_each_subscriber_once(desk: Desk) -> None:
     go_on()
 
     assert len(desk.called) == len(set(desk.called)) == 400
-    assert len(course.outcomes()) == 400
-    assert course.failures() == []
+    assert len(progress.outcomes()) == 400
+    assert progress.failures() == []

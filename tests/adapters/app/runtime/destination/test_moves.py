@@ -320,7 +320,7 @@ def test_a_later_group_does_not_lock_out_a_registered_one(deployment, caplog):
 @with_redis
 def test_a_sender_that_is_not_compared_is_reported_by_its_receipts(deployment, caplog, monkeypatch):
     production = deployment.serve("redis:shop")
-    watch = production._lifecycle.runtime._receipts.job
+    watch = production._lifecycle.runtime._receipts.task
     settings = {"event.topic.durable.step": f"billing{deployment.suffix}"}
     other = deployment.start("redis:billing", settings, roles="write")
     deployment.send_eagerly(other, "redis:billing")

@@ -244,7 +244,7 @@ def test_a_running_process_notices_a_withdrawn_release(release, store, caplog, m
 
 def test_a_subscriber_is_logged_each_time_that_its_release_stops(release, store, database, caplog):
     app = release()
-    compare = mismatch_log.MismatchLog(app._wiring, app._subscriptions, ["consume"]).job.work
+    compare = mismatch_log.MismatchLog(app._wiring, app._subscriptions, ["consume"]).task.work
     store(name="mail")
 
     for times in (0, 1):
