@@ -87,6 +87,18 @@ class NativeConsumer:
         threads: The number of queues that are handled concurrently.
         credentials: The account, if any.
         shutdown_timeout: How long to wait for running handlers when the process exits.
+
+    Notes:
+        librocketmq's consumer has these defects, of which its ``master`` branch fixes the first:
+
+        - Up to 2.2.0, when a queue has been idle for 15 s, it acknowledges the last event even if
+          that is still being handled. If the process then stops, the event is lost.
+        - When a member joins, it releases a queue whose handler is still running.
+        - One LZ4 or Zstandard message aborts the process, again after each restart.
+        - Up to 2.2.0, it can stall on a queue that it loses and regains. Only the lag and ``has
+          been expired`` in the native log show that. Restart the consumer.
+        - Before 2.2, a group name that starts with ``n`` or ``s`` can crash the process, and a
+          stopped consumer holds its queues until its process exits.
     """
 
     library: NativeLibrary

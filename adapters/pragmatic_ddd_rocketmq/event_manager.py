@@ -99,6 +99,11 @@ SEND_OK = Durability(
 class RocketMqEventManager(ConfiguredEventManager):
     """Publishes events to RocketMQ and delivers received events to subscribers.
 
+    ``Application.service`` creates it for a ``rocketmq://`` broker. To create it yourself::
+
+        topics = ConfigurableTopicResolver(settings, broker_rule=checked_topic)
+        manager = RocketMqEventManager(RocketMqConfig.bind(settings), serializer, topics)
+
     The aggregate id selects the queue, which keeps an aggregate's events in order. Subscribers run
     in queue order, and a retry blocks the queue. A retry in the same process skips the subscribers
     that have succeeded.
@@ -107,35 +112,25 @@ class RocketMqEventManager(ConfiguredEventManager):
     With the built-in sender and no subscribers, it also works in forked children; otherwise start
     it in the process that uses it, never before a fork.
 
-    With the native consumer, all processes of a group must subscribe to the same topics, and
-    ``main`` must end with ``leave_process``.
-
-    Native publishers need that call too on systems without glibc. The native consumer has these
-    defects, of which librocketmq's ``master`` branch fixes the first:
-
-    - Up to 2.2.0, when a queue has been idle for 15 s, it acknowledges the last event even if that
-      is still being handled. If the process then stops, the event is lost.
-    - When a member joins, it releases a queue whose handler is still running.
-    - One LZ4 or Zstandard message aborts the process, again after each restart.
-    - Up to 2.2.0, it can stall on a queue that it loses and regains. Only the lag and ``has been
-      expired`` in the native log show that. Restart the consumer.
-    - Before 2.2, a group name that starts with ``n`` or ``s`` can crash the process, and a stopped
-      consumer holds its queues until its process exits.
-
-    The built-in consumer does not interrupt a non-durable handler. The handler can overlap with its
-    successor if it outlasts ``rocketmq.shutdown-timeout``, if its process cannot reach the broker
-    for a minute, or if another process starts just as a restarted broker has forgotten its locks.
-    Through a proxy, only durable subscribers can have a delay.
-
-    ``rocketmq.namespace`` is Java's ``namespaceV2``. For the older style, prefix the topics and the
-    group with ``<namespace>%``.
-
     Attributes:
         config: The connection and consumer settings.
         serializer: Serializes and deserializes events.
         topics: Resolves the topic of each event.
         metrics: Receives publish and consume counts.
         source: The CloudEvents ``source`` of every message.
+
+    Notes:
+        The built-in consumer does not interrupt a non-durable handler. The handler can overlap with
+        its successor if it outlasts ``rocketmq.shutdown-timeout``, if its process cannot reach the
+        broker for a minute, or if another process starts just as a restarted broker has forgotten
+        its locks. Through a proxy, only durable subscribers can have a delay.
+
+        ``rocketmq.namespace`` is Java's ``namespaceV2``. For the older style, prefix the topics and
+        the group with ``<namespace>%``.
+
+        Avoid the native consumer, whose defects ``pragmatic_ddd_rocketmq.consumer.NativeConsumer``
+        lists. With it, all processes of a group must subscribe to the same topics, and ``main``
+        must end with ``leave_process``. Native publishers need that call on systems without glibc.
     """
 
     config_prefix: ClassVar[str] = "rocketmq"
